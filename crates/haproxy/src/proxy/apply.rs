@@ -160,7 +160,7 @@ impl Proxy {
         // If the apply fails or is cancelled, this flag stays set and makes the next apply clean up.
         self.needs_recovery = true;
         let outcome = self.execute_and_clean_up(plan, rendered, revision).await?;
-        self.needs_recovery = self.has_unsaved_changes;
+        self.needs_recovery = self.unsaved.is_some();
         Ok(outcome)
     }
 
@@ -220,7 +220,7 @@ impl Proxy {
         // Clear the state file even after a failure, so that a later start loads no stale state.
         self.clear_server_state();
         let handover = replace_result?;
-        self.has_unsaved_changes = false;
+        self.unsaved = None;
         // The old process may have had removed servers that still awaited deletion. The new process does not have them.
         self.pending_removals = PendingRemovals::default();
         self.pending_servers.track(carried_state.pending_servers);

@@ -151,9 +151,11 @@ pub struct Proxy {
     interrupted_config: Option<String>,
     /// Whether the next apply must first clean up, because the last apply may have failed or been cancelled.
     needs_recovery: bool,
-    /// Whether the active process has runtime changes that the disk has rejected. Each apply tries again to save them.
-    has_unsaved_changes: bool,
+    /// The configuration with the runtime changes that are not on disk. Each apply tries again to save them.
+    unsaved: Option<RenderedConfig>,
     restarts: RestartBackoff,
+    /// Limits the reloads for omitted parts. It is separate, because their failures must not delay a restart.
+    completions: RestartBackoff,
     exits: ExitHistory,
     /// When [`Self::observe`] first found that another program had replaced the active process.
     replaced_at: Option<Instant>,
@@ -228,8 +230,9 @@ impl Proxy {
             has_taken_over: false,
             interrupted_config: adopted.interrupted_config,
             needs_recovery: true,
-            has_unsaved_changes: false,
+            unsaved: None,
             restarts: RestartBackoff::default(),
+            completions: RestartBackoff::default(),
             exits: ExitHistory::default(),
             replaced_at: None,
             installed_version: InstalledVersion::default(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hafleet_model::Revision;
 
 use super::adopt::ActiveProcess;
+use super::runtime_apply::is_known_valid;
 use super::{ApplyError, PlanError, Proxy, runtime_state};
 use crate::plan::{self, AppliedConfig, RuntimeState};
 use crate::render::RenderedConfig;
@@ -45,6 +46,10 @@ impl Proxy {
         let steps = plan::refresh_steps(&running, applied, rendered);
         let sent = self.send_steps(&current, rendered, &steps).await;
         sent.map_err(PlanError::from)?;
+        // A restart should use these servers too, but not the change that may have made the reload fail.
+        if is_known_valid(&current, rendered) {
+            self.unsaved = Some(rendered.clone());
+        }
         let replaced = self.replace_outdated_files(&current, rendered).await;
         // Without this record, a restarted agent would take its own drains for manual ones, and keep them.
         let updated = applied.with_admin_states_of(rendered);

@@ -154,7 +154,7 @@ impl Proxy {
         let has_resolved_host = self.newly_resolved_host().is_some();
         let is_partial =
             running.is_some_and(|running| !running.omitted.is_empty() || has_resolved_host);
-        if !is_partial || !self.restarts.is_ready(started_at) {
+        if !is_partial || !self.completions.is_ready(started_at) {
             return Ok(None);
         }
         adopt::recover_config_file(self.inspector.files())?;
@@ -164,7 +164,7 @@ impl Proxy {
         if last.recorded.is_none() || !self.inspector.unavailable_binds(&last.text).is_empty() {
             return Ok(None);
         }
-        self.restarts.record_attempt(started_at);
+        self.completions.record_attempt(started_at);
         let last = self.with_unsaved_changes(&last).unwrap_or(last);
         let restored = self.reload_complete(&last).await?;
         Ok(Some(RestoreOutcome::new(restored, started_at)))
@@ -207,11 +207,10 @@ impl Proxy {
         }))
     }
 
-    /// Returns `saved` with the runtime changes that the disk has rejected, if there are any. The result still uses the
+    /// Returns `saved` with the runtime changes that are not on disk, if there are any. The result still uses the
     /// saved maps, because newer ones may not exist on disk. The next apply updates their entries.
     fn with_unsaved_changes(&self, saved: &LastConfig) -> Option<LastConfig> {
-        let last_applied = self.inspector.shared.last_applied.lock();
-        let (_, rendered) = last_applied.as_ref().filter(|_| self.has_unsaved_changes)?;
+        let rendered = self.unsaved.as_ref()?;
         let (prelude, _) = Prelude::split_file(&saved.text)?;
         let mut state = saved.recorded.clone()?;
         state.config = Arc::new(state.config.with_text_of(rendered));
@@ -520,8 +519,9 @@ impl Proxy {
         self.process_number = self.process_number.max(last.process_number);
         self.current.send_replace(Some(current.clone()));
         self.reapply_admin_states(&current).await;
-        // With unsaved changes, `text` may not be on disk. The next apply saves it together with the state.
-        if !self.has_unsaved_changes
+        // The state must describe the file on disk, which may lack the unsaved changes.
+        let on_disk = || self.inspector.files().read_config().ok().flatten();
+        if (self.unsaved.is_none() || on_disk().as_deref() == Some(text))
             && let Some(revision) = current.revision
             && let Err(error) = self.persist_state(&current, revision, text)
         {

@@ -92,15 +92,15 @@ impl Proxy {
         };
         let has_state_changed =
             updated.applied != current.applied || updated.revision != current.revision;
-        let needs_saving = has_state_changed || !was_already_on_disk || self.has_unsaved_changes;
+        let needs_saving = has_state_changed || !was_already_on_disk || self.unsaved.is_some();
         let saved = synced.and_then(|()| match needs_saving {
             true => self.persist_state(&updated, revision, &text),
             false => Ok(()),
         });
         match saved {
-            Ok(()) => self.has_unsaved_changes = false,
+            Ok(()) => self.unsaved = None,
             Err(error) if is_tolerated(&error) => {
-                if !std::mem::replace(&mut self.has_unsaved_changes, true) {
+                if self.unsaved.replace(rendered.clone()).is_none() {
                     tracing::warn!(error = %with_causes(&error), "cannot save the configuration; applying changes only through the Runtime API");
                 }
                 if has_replaced_file {

@@ -463,3 +463,36 @@ fn restart_keeps_servers_that_the_disk_rejected() {
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn failed_reloads_neither_delay_a_restart_nor_revert_its_servers() {
+    sandboxed_as_root(async || {
+        let home = Home::new();
+        let disk = home.mount_small_disk("256k");
+        let mut settings = settings_in(&disk);
+        settings.runtime_dir = home.path().join("run");
+        let mut proxy = Proxy::open(settings.clone()).await.unwrap();
+        let bind = ", {port: 8081}";
+        let first = apply(&mut proxy, &spec(spawn_app("old").await, bind), 1).await;
+        simulate_reboot(proxy, first.pid, &settings.runtime_dir).await;
+        let port_holder = TcpListener::bind(localhost(8081)).await.unwrap();
+        let mut proxy = Proxy::open(settings.clone()).await.unwrap();
+        let pid = proxy.restore_last().await.unwrap().unwrap().pid;
+        drop((proxy, port_holder));
+
+        // A new agent has no backoff. It cannot add the omitted bind, because a reload needs the disk.
+        let mut proxy = Proxy::open(settings).await.unwrap();
+        std::fs::write(disk.join("filler"), vec![0; 1 << 20]).unwrap_err();
+        let desired = render_spec(&proxy, &spec(spawn_app("new").await, bind));
+        proxy.apply(&desired, revision(1)).await.unwrap_err();
+        proxy.refresh_state(&desired, revision(1)).await.unwrap();
+        proxy.restore_omitted().await.unwrap_err();
+
+        kill(pid, Signal::KILL);
+        wait_until("HAProxy exits", async || !is_running(pid)).await;
+        assert!(proxy.restore_last().await.unwrap().is_some());
+        assert_eq!(served_by(localhost(8081), "x", "/").await, "new");
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
