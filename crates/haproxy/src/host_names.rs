@@ -36,7 +36,8 @@ pub(crate) struct Hint {
     pub(crate) address: Option<IpAddr>,
     /// Whether `address` is from an earlier lookup.
     pub(crate) is_assumed: bool,
-    /// Whether HAProxy must not look up the name, because the lookup would be slow, fail, or change the address family.
+    /// Whether HAProxy must not look up the name, because the lookup would be redundant, be slow, fail, or change the
+    /// address family.
     pub(crate) skips_lookup: bool,
 }
 
@@ -246,6 +247,24 @@ fn named_address(word: &str, variables: Option<&Variables>) -> Option<NamedAddre
     NamedAddress::parse(&expanded.text).filter(|_| expanded.is_complete)
 }
 
+/// Returns whether any one of a name's `addresses` can replace HAProxy's own lookups for the `lines` with that name.
+pub(crate) fn is_lookup_redundant(lines: &[&AddressLine<'_>], addresses: &[IpAddr]) -> bool {
+    match (lines, addresses) {
+        // Other lines would lose the name itself, which TLS verification may need.
+        (_, [_]) => lines.iter().all(|line| line.server.is_some()),
+        // HAProxy may prefer one family, and may give several servers different addresses.
+        ([line], [first, others @ ..]) => {
+            line.server
+                .as_ref()
+                .is_some_and(|server| !server.is_template)
+                && others
+                    .iter()
+                    .all(|other| other.is_ipv4() == first.is_ipv4())
+        }
+        _ => false,
+    }
+}
+
 /// Applies `hints` to `config`. Preserves line numbers.
 pub(crate) fn with_hints(config: String, hints: &Hints) -> String {
     if hints.by_name.is_empty() {
@@ -346,6 +365,24 @@ mod tests {
             "global\n.if 0\nsetenv TO slow\n.endif\nlog \"$TO\"",
         ] {
             assert_eq!(rewritten(config), config.lines().last().unwrap());
+        }
+    }
+
+    #[test]
+    fn haproxy_repeats_only_lookups_whose_result_may_differ() {
+        for (text, addresses, is_redundant) in [
+            ("server-template s 2 a.test:80", "10.0.0.1", true),
+            ("server s a.test:80", "10.0.0.1 10.0.0.2", true),
+            ("server s a.test:80", "10.0.0.1 fd00::1", false),
+            ("server s a.test:80", "", false),
+            ("server-template s 2 a.test:80", "10.0.0.1 10.0.0.2", false),
+            ("server s a.test:80\nlog a.test:514 user", "10.0.0.1", false),
+        ] {
+            let config = format!("backend app\n{text}\n");
+            let lines = address_lines(&config, Environment::Unknown);
+            let parsed = addresses.split_whitespace().map(|ip| ip.parse().unwrap());
+            let result = is_lookup_redundant(&Vec::from_iter(&lines), &Vec::from_iter(parsed));
+            assert_eq!(result, is_redundant, "{text}: {addresses}");
         }
     }
 }

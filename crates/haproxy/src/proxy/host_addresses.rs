@@ -10,7 +10,8 @@ use std::time::Duration;
 use super::Proxy;
 use super::adopt::ActiveProcess;
 use crate::host_names::{
-    AddressLine, Environment, Hint, Hints, ServerLine, address_lines, is_non_numeric_hostname,
+    AddressLine, Environment, Hint, Hints, ServerLine, address_lines, is_lookup_redundant,
+    is_non_numeric_hostname,
 };
 use crate::known_hosts::{self, KnownHost, KnownHosts};
 use crate::lookup::{self, STALL_TIMEOUT, closest_address};
@@ -30,6 +31,26 @@ pub(super) struct HostAddresses {
     pub(super) resolved: BTreeMap<String, Vec<IpAddr>>,
     /// What to save once the process has started.
     known: KnownHosts,
+}
+
+impl HostAddresses {
+    /// Keeps HAProxy from repeating the agent's lookups. If DNS failed in between, HAProxy would wait for each name in
+    /// turn, and would then start with outdated servers and health states.
+    fn skip_redundant_lookups(&mut self, lines: &[AddressLine<'_>]) {
+        let mut lines_by_name = BTreeMap::<_, Vec<_>>::new();
+        for line in lines {
+            if let Some(name) = line.host_name() {
+                lines_by_name.entry(name).or_default().push(line);
+            }
+        }
+        for (name, lines) in lines_by_name {
+            if let Some(hint) = self.hints.by_name.get_mut(name)
+                && let Some(addresses) = self.resolved.get(name)
+            {
+                hint.skips_lookup |= is_lookup_redundant(&lines, addresses);
+            }
+        }
+    }
 }
 
 impl Proxy {
@@ -108,6 +129,10 @@ impl Proxy {
                     was_added_at_runtime,
                 };
             }
+        }
+        // A service may have its own view of DNS, which takes precedence while DNS works.
+        if hosts.hints.environment == Environment::Inherited {
+            hosts.skip_redundant_lookups(&lines);
         }
         hosts
     }

@@ -1,6 +1,7 @@
 //! A server whose host name did not resolve at boot serves soon after the name resolves.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -39,6 +40,13 @@ impl Hosts {
     fn set(&self, names: &str) {
         std::fs::write(&self.0, format!("127.0.0.1 localhost {names}\n")).unwrap();
     }
+}
+
+async fn use_silent_name_server(home: &Home) -> UdpSocket {
+    let resolv_conf = home.path().join("resolv.conf");
+    std::fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
+    bind_mount(&resolv_conf, "/etc/resolv.conf");
+    UdpSocket::bind("127.0.0.1:53").await.unwrap()
 }
 
 /// Applies `spec` while `a.test` and `b.test` resolve, and then reboots while they do not.
@@ -244,16 +252,36 @@ fn silent_dns_does_not_keep_haproxy_down_for_a_name_without_a_hint() {
         let (proxy, hosts) = reboot_without_dns(&home, &spec).await;
         drop(proxy);
         hosts.set("a.test");
-        let _silent_name_server = UdpSocket::bind("127.0.0.1:53").await.unwrap();
-        let resolv_conf = home.path().join("resolv.conf");
-        std::fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
-        bind_mount(&resolv_conf, "/etc/resolv.conf");
+        let _name_server = use_silent_name_server(&home).await;
 
         let mut settings = home.settings();
         settings.start_timeout = Duration::from_secs(8);
         let mut proxy = Proxy::open(settings).await.unwrap();
         proxy.restore_last().await.unwrap().unwrap();
         assert_eq!([response("a").await, response("b").await], ["app", "503"]);
+    });
+}
+
+#[test]
+fn dns_failure_after_the_agents_lookups_does_not_delay_haproxy() {
+    sandboxed(async || {
+        let home = Home::new();
+        let _hosts = Hosts::mount(&home, "a.test b.test");
+        let name_server = use_silent_name_server(&home).await;
+        let wrapper = home.path().join("haproxy");
+        let script = "#!/bin/sh\n[ \"$1\" = -D ] && : >\"${0%/*}/hosts\"\nexec haproxy \"$@\"\n";
+        std::fs::write(&wrapper, script).unwrap();
+        std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let mut settings = home.settings();
+        settings.binary = Some(wrapper);
+        let mut proxy = Proxy::open(settings).await.unwrap();
+
+        let spec = whole_file_spec(spawn_app("app").await.port(), "");
+        apply(&mut proxy, &spec, 1).await;
+        assert_eq!(std::fs::read_to_string("/etc/hosts").unwrap(), "");
+        assert_eq!([response("a").await, response("b").await], ["app", "app"]);
+        let query = name_server.try_recv(&mut [0; 512]);
+        assert!(query.is_err(), "HAProxy queried DNS");
     });
 }
 
