@@ -127,8 +127,9 @@ fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix:
                     if length == 0 {
                         return std::io::Result::Ok(());
                     }
-                    stream.write_all(reply_prefix).await?;
-                    stream.write_all(&buffer[..length]).await?;
+                    // An SMTP health check could take a second write for the reply to its next command.
+                    let reply = [reply_prefix, &buffer[..length]].concat();
+                    stream.write_all(&reply).await?;
                 }
             });
         }
