@@ -80,6 +80,34 @@ fn node_that_returns_from_a_disk_failure_keeps_its_servers() {
 
 #[test]
 #[ignore = "needs root"]
+fn node_that_lacks_a_bind_gives_up_its_vip_during_a_partition() {
+    let event = |start, fault| Event {
+        action: Action::Node(fault),
+        start: Duration::from_secs(start),
+        length: Duration::from_secs(30),
+    };
+    let plan = Plan {
+        nodes: 3,
+        features: [Feature::Vip].into(),
+        sources: vec![Source::Static],
+        target: Target::Serving,
+        events: vec![
+            event(0, NodeFault::MissingFile),
+            event(
+                1,
+                NodeFault::Partition {
+                    forces_writes: false,
+                },
+            ),
+            event(8, NodeFault::KilledHaproxy),
+        ],
+    };
+    let report = run_episode(&plan, None);
+    assert!(report.violations.is_empty(), "{report}");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn node_that_runs_out_of_descriptors_keeps_its_vip() {
     let event = |start, action| Event {
         action,

@@ -425,8 +425,12 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
     );
     tasks.spawn_loop(host_monitor, conditions::SCHEDULE);
     if !config.witness {
-        let vrrp_controller =
-            VrrpController::new(fleet.clone(), &config.data_dir, unsupervised_vips);
+        let vrrp_controller = VrrpController::new(
+            fleet.clone(),
+            renderer.inspector.clone(),
+            &config.data_dir,
+            unsupervised_vips,
+        );
         tasks.spawn_loop(vrrp_controller, vrrp::controller::SCHEDULE);
         let vip_monitor =
             VipMonitor::new(fleet.clone(), renderer.inspector.clone(), &config.data_dir);

@@ -15,12 +15,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_cluster::View;
+use hafleet_cluster::{Liveness, View};
 use hafleet_dataplane::{Networks, address_owner, has_address};
-use hafleet_haproxy::is_in_use;
+use hafleet_haproxy::{Inspector, is_in_use};
 use hafleet_kit::file;
 use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
-use hafleet_model::report::{ServingFault, VipOwnership};
+use hafleet_model::report::{NodeCondition, ServingFault, VipOwnership};
 use hafleet_model::spec::FloatingIp;
 use hafleet_model::{Document, DocumentKind, NodeId, Spec};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, now_ms};
@@ -68,6 +68,7 @@ struct RemoteVip {
 
 pub struct VrrpController {
     fleet: Fleet,
+    inspector: Inspector,
     files: VrrpFiles,
     unsupervised: UnsupervisedVips,
     view: watch::Receiver<Arc<View>>,
@@ -94,7 +95,12 @@ pub struct VrrpController {
 }
 
 impl VrrpController {
-    pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: UnsupervisedVips) -> Self {
+    pub fn new(
+        fleet: Fleet,
+        inspector: Inspector,
+        data_dir: &Path,
+        unsupervised: UnsupervisedVips,
+    ) -> Self {
         let cluster = &fleet.cluster;
         let files = VrrpFiles::new(data_dir);
         Self {
@@ -102,6 +108,7 @@ impl VrrpController {
             spec: cluster.document(DocumentKind::Spec),
             overrides: cluster.document(DocumentKind::Overrides),
             fleet,
+            inspector,
             held: read_address_map(&files.causes_file()),
             unicast_peers: read_address_map(&files.peers_file()),
             files,
@@ -376,6 +383,7 @@ impl VrrpController {
         let is_handing_over = self
             .leaving_since
             .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
+        let is_incomplete = self.may_lack_binds_of_unreachable_peer(view);
         for vip in vips {
             let order = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
@@ -400,6 +408,7 @@ impl VrrpController {
                 // A suspect node keeps its VIPs, but does not take one from a drained node.
                 _ if fault == Some(ServingFault::Suspect) && !is_holder => Rank::Failing,
                 _ if is_drained => Rank::Drained,
+                _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
                     Rank::InService(order.nodes.iter().position(|node| *node == self.fleet.node))
@@ -409,6 +418,22 @@ impl VrrpController {
             self.files.write_rank(vip.address, rank_adjustment(rank))?;
         }
         Ok(())
+    }
+
+    /// Returns whether HAProxy runs without a bind, while an unreachable peer last had all of its own.
+    fn may_lack_binds_of_unreachable_peer(&self, view: &View) -> bool {
+        let has_such_peer = view.members.iter().any(|peer| {
+            peer.liveness != Liveness::Live
+                && !peer.report.is_witness
+                && !peer
+                    .report
+                    .conditions
+                    .contains_key(&NodeCondition::PortInUse)
+        });
+        let spec = self.fleet.specs.newest();
+        has_such_peer
+            && spec.is_some_and(|loaded| loaded.spec.failover.require_servers)
+            && !self.inspector.omitted().is_empty()
     }
 
     fn record_remote_vip(&mut self, vip: IpAddr, holder: &NodeId, order: Option<&FailoverOrder>) {
