@@ -179,6 +179,8 @@ async fn node_that_lacks_the_parent_of_a_patch_receives_the_body() {
     })
     .await;
 
+    // The follower may still be starting, and the leader retries a peer only if the quorum needs it.
+    fleet.kill(follower % 3 + 1);
     assert_eq!(fleet.node(follower).revision_id(DocumentKind::Spec), None);
     let receipt = fleet
         .write(leader, DocumentKind::Spec, &format!("{body}!"))
