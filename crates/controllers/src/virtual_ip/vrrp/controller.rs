@@ -383,7 +383,7 @@ impl VrrpController {
         let is_handing_over = self
             .leaving_since
             .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
-        let is_incomplete = self.may_lack_binds_of_unreachable_peer(view);
+        let is_incomplete = self.unreachable_peer_has_more_binds(view);
         for vip in vips {
             let order = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
@@ -421,7 +421,7 @@ impl VrrpController {
     }
 
     /// Returns whether HAProxy runs without a bind, while an unreachable peer last had all of its own.
-    fn may_lack_binds_of_unreachable_peer(&self, view: &View) -> bool {
+    fn unreachable_peer_has_more_binds(&self, view: &View) -> bool {
         let has_such_peer = view.members.iter().any(|peer| {
             peer.liveness != Liveness::Live
                 && !peer.report.is_witness
