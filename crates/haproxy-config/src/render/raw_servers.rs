@@ -137,6 +137,19 @@ pub(super) fn update_line(body: &mut String, server: &RawServer) {
     *body = updated;
 }
 
+/// Returns the configuration `text`, edited so that the selected servers start in maintenance. Skips `server-template`
+/// lines, and lines that cannot be edited safely.
+pub fn with_disabled_servers(text: &str, is_selected: impl Fn(&RawServer) -> bool) -> String {
+    let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
+    for mut server in in_text(text, &[]).into_iter().filter(is_selected) {
+        server.admin_override = Some(AdminState::Maint);
+        if let Some((line, disabled)) = lines.get_mut(server.line).zip(server.disabled_line()) {
+            *line = disabled;
+        }
+    }
+    lines.join("\n")
+}
+
 #[cfg(test)]
 #[path = "raw_servers_tests.rs"]
 mod tests;

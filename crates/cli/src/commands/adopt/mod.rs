@@ -24,6 +24,7 @@ mod record;
 mod selection;
 mod server_states;
 mod settle;
+mod state_transfer;
 mod undo;
 
 use std::path::{Path, PathBuf};

@@ -1,15 +1,14 @@
 //! `hafleet adopt --undo`: restores the configuration that HAProxy had before hafleet adopted it, and stops the agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use hafleet_agent::Config;
+use hafleet_haproxy::ProcessMode;
 use hafleet_haproxy::instances::HaproxyInstance;
-use hafleet_haproxy::runtime::{AdminState, Command as RuntimeCommand};
-use hafleet_haproxy::{ProcessMode, RuntimeSocket};
 use hafleet_kit::file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
@@ -19,7 +18,8 @@ use super::args::AdoptArgs;
 use super::files::strip_directories;
 use super::record::AdoptionRecord;
 use super::selection::format_ports;
-use super::server_states::{ServerStates, read_lossy};
+use super::server_states::read_lossy;
+use super::state_transfer::{StateTransfer, TemporaryEdit};
 use super::{agent_config, format_date};
 use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
@@ -27,9 +27,6 @@ use crate::{prompt, systemd};
 
 /// The maximum number of configuration lines to list in the warning about lost changes.
 const MAX_LOST_LINES: usize = 20;
-/// The number of consecutive polls that must show the restored server states. One poll is not enough, because the old
-/// HAProxy process may still respond just after the reload.
-const REQUIRED_CONFIRMATIONS: usize = 5;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -60,36 +57,31 @@ pub(super) async fn run(
 
     // The adoption concatenated all HAProxy configuration files into the first file, which the agent now manages.
     // `record.text` is that file's content directly after the adoption.
-    let Some((managed_file, backup)) = record.files.first() else {
+    let Some((managed_file, _)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
     let current_config = std::fs::read_to_string(managed_file)
         .with_context(|| managed_file.display().to_string())?;
     let lost_lines = added_since_adoption(&record.text, &current_config);
 
-    // Read the drain and maintenance states now, because the reload below resets them.
     let haproxy = HaproxyInstance::find()
         .into_iter()
         .find(|candidate| candidate.reads(managed_file) && candidate.is_trusted());
-    let server_states = match &haproxy {
-        Some(haproxy) => ServerStates::query(haproxy, &current_config).await,
-        None => None,
-    };
-    let out_of_service = server_states.as_ref().map(ServerStates::out_of_service);
-    let out_of_service = out_of_service.unwrap_or_default();
-    let original_config = read_lossy(backup);
-    let original_lacks_socket = haproxy
-        .as_ref()
-        .is_some_and(|haproxy| !haproxy.has_runtime_socket(&original_config));
+    let originals = record.files.iter().map(|(_, backup)| read_lossy(backup));
+    let original_config = originals.collect::<Vec<_>>().join("\n");
 
     if printer.is_human_readable() {
         print::line(&format_undo_plan(&record, &lost_lines))?;
-        if original_lacks_socket && !out_of_service.is_empty() {
+        if let Some(haproxy) = &haproxy
+            && !haproxy.has_runtime_socket(&original_config)
+            && let Some(servers) = StateTransfer::read(haproxy, managed_file)
+                .await
+                .server_list()
+        {
             print::line(&format!(
-                "Drained or in maintenance: {}. The original configuration has no runtime socket to \
+                "Drained or in maintenance: {servers}. The original configuration has no runtime socket to \
                  restore these states, so these servers will receive traffic again unless they are \
-                 configured as `disabled`.",
-                super::join_with_and(&out_of_service.keys().cloned().collect::<Vec<_>>())
+                 configured as `disabled`."
             ))?;
         }
     }
@@ -107,10 +99,22 @@ pub(super) async fn run(
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
         systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
     }
-    record.restore_files()?;
     let mut ports_clause = String::new();
     if let Some(haproxy) = haproxy {
-        match reload(&haproxy, &config.haproxy.process()).await {
+        // The agent may have reloaded HAProxy or changed its servers until it stopped.
+        let haproxy = haproxy.rediscover().unwrap_or(haproxy);
+        let current_config = std::fs::read_to_string(managed_file).unwrap_or(current_config);
+        let states = match haproxy.has_runtime_socket(&original_config) {
+            true => StateTransfer::read(&haproxy, managed_file).await,
+            false => StateTransfer::default(),
+        };
+        let mut edits = Vec::new();
+        let reloaded = async {
+            record.restore_files()?;
+            edits = states.disable_in_files(&record, &original_config)?;
+            reload(&haproxy, &config.haproxy.process()).await
+        };
+        match reloaded.await {
             Ok(reloaded) => ports_clause = format_ports(&reloaded),
             Err(failure) => {
                 // HAProxy still runs the configuration that the agent wrote. Write that back, and restart the agent.
@@ -118,9 +122,10 @@ pub(super) async fn run(
                 return Err(failure);
             }
         }
-        if !original_lacks_socket {
-            restore_server_states(&original_config, &haproxy, out_of_service).await;
-        }
+        states.restore(&haproxy, &original_config).await;
+        edits.iter().try_for_each(TemporaryEdit::revert)?;
+    } else {
+        record.restore_files()?;
     }
 
     revert_agent_setup(&record, config).await?;
@@ -268,61 +273,6 @@ async fn reload(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Reapplies the `desired` drain and maintenance states, which the reload has reset. Keeps correcting the states until
-/// [`REQUIRED_CONFIRMATIONS`] consecutive polls match.
-async fn restore_server_states(
-    config_text: &str,
-    haproxy: &HaproxyInstance,
-    desired: BTreeMap<String, AdminState>,
-) {
-    if desired.is_empty() {
-        return;
-    }
-    let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
-    let mut confirmations = 0;
-    while confirmations < REQUIRED_CONFIRMATIONS && tokio::time::Instant::now() < deadline {
-        let Some(socket) = haproxy.responsive_socket(config_text).await else {
-            break;
-        };
-        let actual = ServerStates::from_socket(&socket).await.unwrap_or_default();
-        let actual = actual.out_of_service();
-        let mismatched: Vec<_> = desired
-            .iter()
-            .filter(|(server, state)| actual.get(*server) != Some(*state))
-            .collect();
-        confirmations = if mismatched.is_empty() {
-            confirmations + 1
-        } else {
-            0
-        };
-        for (server, state) in mismatched {
-            if let Err(error) = set_server_state(&socket, server, state.as_str()).await {
-                print::note(&format!(
-                    "cannot restore the state of {server}, which may receive traffic again: {error}"
-                ));
-                return;
-            }
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    if confirmations < REQUIRED_CONFIRMATIONS {
-        let names: Vec<_> = desired.into_keys().collect();
-        print::note(&format!(
-            "could not confirm the drain or maintenance state of {}; check it manually",
-            super::join_with_and(&names)
-        ));
-    }
-}
-
-async fn set_server_state(
-    socket: &RuntimeSocket,
-    server: &str,
-    state: &str,
-) -> Result<(), anyhow::Error> {
-    let command = RuntimeCommand::new(&["set", "server", server, "state", state])?;
-    Ok(socket.execute(&command).await?)
 }
 
 #[cfg(test)]
