@@ -119,17 +119,30 @@ pub async fn state<A: Admin>(
     };
     target.authorize(&local.fleet, &caller, "SetServerState", &audit)?;
     let write = OverrideWrite::state(author, request)?;
-    let mut disabled_before_adoption = None;
-    if let OverrideChange::State {
+    let OverrideChange::State {
         server,
         state: AdminState::Ready,
         ..
     } = &write.change
-        && was_disabled_before_adoption(&local.fleet, client, server).await
-    {
-        disabled_before_adoption = Some(server.clone());
+    else {
+        return write_override(local, write, None, &audit).await;
+    };
+    let server = server.clone();
+    if was_disabled_before_adoption(&local.fleet, client, &server).await {
+        return write_override(local, write, Some(server), &audit).await;
     }
-    write_override(local, write, disabled_before_adoption, &audit).await
+    let response = write_override(local, write, None, &audit).await?;
+    if known_servers(local).is_disabled(&server) {
+        let problem = format!(
+            "{server} stays in maintenance without an override, because its `server` line has `disabled`; remove that word"
+        );
+        return Err(Failure::InvalidArgument {
+            field: "server",
+            problem,
+        }
+        .into());
+    }
+    Ok(response)
 }
 
 pub async fn weight(

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_haproxy::RenderedConfig;
+use hafleet_haproxy::runtime::AdminState;
 use hafleet_kit::abridged;
 use hafleet_kit::suggest::by_similarity;
 use hafleet_model::overrides::{Removal, ServerPath};
@@ -50,6 +51,8 @@ pub(crate) struct KnownServers {
     by_backend: BTreeMap<String, BTreeSet<String>>,
     /// The servers defined in raw text or a template, whose weight hafleet does not manage.
     raw: BTreeSet<ServerPath>,
+    /// The raw servers whose line has `disabled`.
+    disabled: BTreeSet<ServerPath>,
 }
 
 impl KnownServers {
@@ -59,20 +62,31 @@ impl KnownServers {
         let raw = rendered.raw_servers().iter();
         let raw = raw.map(|server| (server.backend.as_str(), server.name.as_str()));
         let mut known = Self::default();
-        for (backend, name) in servers.chain(raw.clone()) {
+        for (backend, name) in servers.chain(raw) {
             let servers = known.by_backend.entry(backend.to_owned()).or_default();
             servers.insert(name.to_owned());
         }
-        known.raw = raw
-            .map(|(backend, server)| ServerPath {
-                backend: backend.to_owned(),
-                server: server.to_owned(),
-            })
-            .collect();
+        for server in rendered.raw_servers() {
+            let path = ServerPath {
+                backend: server.backend.clone(),
+                server: server.name.clone(),
+            };
+            if server.configured_state == AdminState::Maint {
+                known.disabled.insert(path.clone());
+            }
+            known.raw.insert(path);
+        }
         known
     }
 
     pub(crate) fn merge(&mut self, others: Self) {
+        // The first configuration that defines a server decides whether it is disabled.
+        for path in others.disabled {
+            let known = self.by_backend.get(&path.backend);
+            if !known.is_some_and(|names| names.contains(&path.server)) {
+                self.disabled.insert(path);
+            }
+        }
         for (backend, servers) in others.by_backend {
             self.by_backend.entry(backend).or_default().extend(servers);
         }
@@ -84,8 +98,12 @@ impl KnownServers {
         let names = names.iter().map(|name| (*name).to_owned());
         Self {
             by_backend: [(backend.to_owned(), names.collect())].into(),
-            raw: BTreeSet::new(),
+            ..Default::default()
         }
+    }
+
+    pub(crate) fn is_disabled(&self, path: &ServerPath) -> bool {
+        self.disabled.contains(path)
     }
 
     pub(crate) fn is_raw(&self, path: &ServerPath) -> bool {
@@ -126,7 +144,7 @@ mod tests {
         let servers = (1..=8).map(|number| format!("web{number}"));
         KnownServers {
             by_backend: [("shop".to_owned(), servers.collect())].into(),
-            raw: BTreeSet::new(),
+            ..Default::default()
         }
     }
 
