@@ -3,8 +3,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::site::{AgentUnit, Distribution, Site, SiteMachine};
@@ -45,68 +44,6 @@ fn merge_and_change_spec(machine: &SiteMachine) {
     machine.systemd.write("/root/spec.yaml", &changed);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "60s"]);
     applied.expect_code(0).expect_output(&["is applied on"]);
-}
-
-#[test]
-#[ignore = "needs root"]
-fn undo_keeps_server_states_if_the_socket_is_late_and_a_server_disappears() {
-    const SOCKET: &str = "/run/admin.sock";
-    let site = Site::new();
-    let config = format!(
-        "global\n\tmaxconn 500\n\tstats socket {SOCKET} level admin\n{}",
-        Site::haproxy_config()
-    );
-    let files = [
-        ("haproxy/haproxy.cfg", config.as_str()),
-        ("haproxy/conf.d/empty", ""),
-    ];
-    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::RedHat, &files)
-    else {
-        return;
-    };
-    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
-    machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    machine.systemd.systemctl_checked(&["stop", "hafleet"]);
-    let agent_socket = machine.hafleet_socket(CONFIG);
-    machine.runtime_command(&agent_socket, "add server site/extra 10.77.0.1:8001");
-    machine.runtime_command(&agent_socket, "set server site/site1 state drain");
-    machine.runtime_command(&agent_socket, "set server site/site2 state maint");
-    assert_eq!(machine.server_state(&agent_socket, "extra"), "MAINT");
-    let old_process = format!("/proc/{}", machine.haproxy_pid(&agent_socket));
-
-    // The reload returns only after the test has hidden the socket.
-    let unit = Distribution::RedHat.unit()
-        + "ExecReload=/bin/sh -c 'until [ -e /run/hidden ]; do sleep 0.05; done; touch /run/reloaded'\n";
-    machine.systemd.write(HAPROXY_UNIT_FILE, &unit);
-    machine.systemd.systemctl_checked(&["daemon-reload"]);
-    let exists = |path: &str| machine.systemd.host_path(path).exists();
-    let initial_state = thread::scope(|scope| {
-        scope.spawn(|| {
-            machine
-                .hafleet(&["adopt", "--undo", "--yes"])
-                .expect_code(0)
-        });
-        wait_until("the old process exits", FLEET_TIMEOUT, || {
-            !exists(&old_process)
-        });
-        let initial_state = machine.server_state(SOCKET, "site2");
-        machine.run("mv", &[SOCKET, "/run/hidden"]).expect_code(0);
-        wait_until("the reload returns", FLEET_TIMEOUT, || {
-            exists("/run/reloaded")
-        });
-        thread::sleep(Duration::from_millis(500));
-        machine.run("mv", &["/run/hidden", SOCKET]).expect_code(0);
-        initial_state
-    });
-    assert!(machine.server_state(SOCKET, "site1").starts_with("DRAIN"));
-    assert_eq!(initial_state, "MAINT");
-    assert_eq!(machine.server_state(SOCKET, "site2"), "MAINT");
-    assert_eq!(machine.read(CONFIG), config);
-
-    machine.runtime_command(SOCKET, "set server site/site2 state ready");
-    wait_until("the server is up", FLEET_TIMEOUT, || {
-        machine.server_state(SOCKET, "site2") == "UP"
-    });
 }
 
 #[test]
@@ -197,7 +134,7 @@ fn adoption_reads_maintenance_from_master_socket_tcp_socket_or_stats_page() {
     let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
     undone
         .expect_code(0)
-        .expect_output(&["Drained or in maintenance: site/site2."]);
+        .expect_output(&["in maintenance or enabled at runtime: site/site2."]);
 
     // If no socket responds, the dry run warns that server states are unknown.
     let unix_socket = "\tstats socket /run/haproxy/admin.sock level admin\n";

@@ -16,6 +16,7 @@ mod admissions;
 mod adopt;
 mod adopt_files;
 mod adopt_setups;
+mod adopt_undo;
 mod adopt_walkthrough;
 mod alerts;
 mod aws_access;

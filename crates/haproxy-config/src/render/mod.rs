@@ -91,7 +91,7 @@ pub use maintenance::is_maintenance_line;
 pub use paths::proxy_with_path_rules;
 pub use prelude::{MAPS_DIR_VAR, Prelude, UnquotablePathError};
 pub use rate_limits::SharedRateLimit;
-pub use raw_servers::{RawServer, with_disabled_servers};
+pub use raw_servers::{RawServer, with_initial_states};
 pub use reload_signature::ReloadSignature;
 pub use rendered::RenderedConfig;
 pub(crate) use resilience::is_resilience_line;

@@ -4,10 +4,11 @@
 
 use super::lines::Origin;
 use crate::render::AdminState;
-use crate::text::{sections, split};
+use crate::text::{sections, split, without_comment};
 
 /// The server option that starts a server in maintenance (Configuration Manual, section 5.2).
 const DISABLED: &str = "disabled";
+const ENABLED: &str = "enabled";
 /// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
 const SERVER_TEMPLATE: &str = "server-template";
 /// The maximum number of servers that are read from one `server-template` line. Further servers cannot be overridden.
@@ -29,17 +30,20 @@ pub struct RawServer {
 }
 
 impl RawServer {
-    /// Returns the line with `disabled` after the address, so that a server with a maintenance override also starts in
-    /// maintenance. Returns `None` if the line needs no change or cannot be edited safely.
+    /// Returns the edited line of a server with a maintenance override, which must also start in maintenance.
+    fn disabled_line(&self) -> Option<String> {
+        let is_overridden = self.admin_override == Some(AdminState::Maint);
+        is_overridden.then(|| self.line_for(true))?
+    }
+
+    /// Returns the line with `disabled` or `enabled` added. Returns `None` if the line needs no change or cannot be
+    /// edited safely.
     ///
     /// A `server-template` line is never edited, nor is a line with quotes, escapes or `#` in its first three words.
     /// The agent sets the state of those servers through the Runtime API.
-    fn disabled_line(&self) -> Option<String> {
+    fn line_for(&self, is_disabled: bool) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
-        if self.admin_override != Some(AdminState::Maint)
-            || self.configured_state == AdminState::Maint
-            || is_template
-        {
+        if is_disabled == (self.configured_state == AdminState::Maint) || is_template {
             return None;
         }
 
@@ -53,8 +57,16 @@ impl RawServer {
             }
             rest = remainder;
         }
+        let (option, opposite) = match is_disabled {
+            true => (DISABLED, ENABLED),
+            false => (ENABLED, DISABLED),
+        };
+        // The last of the two options wins.
+        if split(rest).iter().any(|word| word == opposite) {
+            rest = &rest[without_comment(rest).trim_end().len()..];
+        }
         let (head, tail) = self.text.split_at(self.text.len() - rest.len());
-        Some(format!("{head} {DISABLED}{tail}"))
+        Some(format!("{head} {option}{tail}"))
     }
 }
 
@@ -82,7 +94,10 @@ pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
                 SERVER_TEMPLATE => template_server_names(name, options.first()),
                 _ => continue,
             };
-            let is_disabled = options.iter().any(|word| word == DISABLED);
+            let last_option = options
+                .iter()
+                .rfind(|word| *word == DISABLED || *word == ENABLED);
+            let is_disabled = last_option.is_some_and(|word| word == DISABLED);
             servers.extend(names.into_iter().map(|name| RawServer {
                 backend: backend.to_owned(),
                 name,
@@ -137,14 +152,14 @@ pub(super) fn update_line(body: &mut String, server: &RawServer) {
     *body = updated;
 }
 
-/// Returns the configuration `text`, edited so that the selected servers start in maintenance. Skips `server-template`
-/// lines, and lines that cannot be edited safely.
-pub fn with_disabled_servers(text: &str, is_selected: impl Fn(&RawServer) -> bool) -> String {
+/// Returns the configuration `text`, edited so that exactly those servers start in maintenance whose `state` is
+/// [`AdminState::Maint`]. Skips servers without a state, `server-template` lines, and lines that cannot be edited safely.
+pub fn with_initial_states(text: &str, state: impl Fn(&RawServer) -> Option<AdminState>) -> String {
     let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
-    for mut server in in_text(text, &[]).into_iter().filter(is_selected) {
-        server.admin_override = Some(AdminState::Maint);
-        if let Some((line, disabled)) = lines.get_mut(server.line).zip(server.disabled_line()) {
-            *line = disabled;
+    for server in in_text(text, &[]) {
+        let edited = state(&server).and_then(|state| server.line_for(state == AdminState::Maint));
+        if let Some((line, edited)) = lines.get_mut(server.line).zip(edited) {
+            *line = edited;
         }
     }
     lines.join("\n")

@@ -94,3 +94,23 @@ fn disabled_is_inserted_after_the_address_and_removed_again() {
         assert_eq!(body, TEXT);
     }
 }
+
+#[test]
+fn initial_state_overrides_the_opposite_option() {
+    for (options, state, expected) in [
+        ("check", AdminState::Maint, "disabled check"),
+        (
+            "enabled check # a",
+            AdminState::Maint,
+            "enabled check disabled # a",
+        ),
+        ("disabled", AdminState::Ready, "disabled enabled"),
+        ("check", AdminState::Drain, "check"),
+    ] {
+        let config = |options| format!("backend app\n server s1 192.0.2.1:80 {options}\n");
+        assert_eq!(
+            with_initial_states(&config(options), |_| Some(state)),
+            config(expected)
+        );
+    }
+}

@@ -17,8 +17,10 @@ use std::time::Duration;
 
 use hafleet_kit::file;
 
-use crate::process::{ProcessId, all_processes, listening_in_namespace};
+use crate::process::{ProcessId, all_processes, foreign_listeners, listening_in_namespace};
+use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeSocket, SocketLocator, first_responsive, is_local_address};
+use crate::text::split;
 
 pub use namespaces::{ContainerConfig, SocketDirProblem};
 pub use stats_pages::StatisticsPage;
@@ -216,6 +218,33 @@ impl HaproxyInstance {
     /// the master CLI socket.
     pub async fn responsive_socket(&self, text: &str) -> Option<RuntimeSocket> {
         first_responsive(self.socket_locator().sockets(text)).await
+    }
+
+    /// Returns the sockets that accept changes: those with `level admin` in `text`, and the master CLI socket.
+    pub fn admin_sockets(&self, text: &str) -> Vec<RuntimeSocket> {
+        let is_admin = |line: &&str| {
+            split(line)
+                .windows(2)
+                .any(|pair| pair == ["level", "admin"])
+        };
+        let lines: Vec<_> = text.lines().filter(is_admin).collect();
+        self.socket_locator().sockets(&lines.join("\n"))
+    }
+
+    /// Returns a port that the configuration `text` would add although another socket already listens on it.
+    pub fn conflicting_port(&self, text: &str) -> Option<u16> {
+        if !self.shares_network() {
+            return None;
+        }
+        let (ports, foreign) = (self.ports(), foreign_listeners(&[self.worker]));
+        let config = RenderedConfig::from_text(text, "");
+        let mut added = config
+            .listeners()
+            .iter()
+            .filter(|listener| !ports.contains(&listener.port));
+        let conflict =
+            added.find(|listener| foreign.iter().any(|other| listener.overlaps(other.address)));
+        conflict.map(|listener| listener.port)
     }
 
     /// Returns whether the configuration `text` defines a runtime socket, or the instance has a master CLI socket.

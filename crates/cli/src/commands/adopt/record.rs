@@ -74,6 +74,16 @@ impl AdoptionRecord {
         Ok(())
     }
 
+    /// Returns the concatenated backups. Comments need not be UTF-8.
+    pub(super) fn original_config(&self) -> anyhow::Result<String> {
+        let mut text = String::new();
+        for (_, backup) in &self.files {
+            text.push_str(&String::from_utf8_lossy(&read_with_metadata(backup)?.0));
+            text.push('\n');
+        }
+        Ok(text)
+    }
+
     /// Restores the original files, and keeps the backups. If a file was a symlink, only the symlink is recreated,
     /// because its target was never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
@@ -114,7 +124,7 @@ impl AdoptionRecord {
         }
         let (_, metadata) = read_with_metadata(backup)?;
         write_with_metadata(first_path, text.as_bytes(), &metadata)?;
-        for (path, _) in others {
+        for (path, _) in others.iter().filter(|(path, _)| path.exists()) {
             file::remove(path).with_context(|| path.display().to_string())?;
         }
         Ok(())

@@ -79,10 +79,6 @@ impl ServerStates {
         Self(states.collect())
     }
 
-    pub(super) fn contains(&self, server: &str) -> bool {
-        self.0.contains_key(server)
-    }
-
     /// Returns the servers that an operator has drained or put into maintenance.
     pub(super) fn out_of_service(&self) -> BTreeMap<String, AdminState> {
         let servers = self.0.iter().filter_map(|(server, state)| {

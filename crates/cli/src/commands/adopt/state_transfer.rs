@@ -1,19 +1,18 @@
 //! Preserves drain and maintenance states across the reload of `hafleet adopt --undo`, which runs without the agent.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use hafleet_haproxy::RuntimeSocket;
 use hafleet_haproxy::instances::HaproxyInstance;
-use hafleet_haproxy::render::with_disabled_servers;
-use hafleet_haproxy::runtime::{AdminState, Command};
+use hafleet_haproxy::render::{servers_in_text, with_initial_states};
+use hafleet_haproxy::runtime::{AdminState, Command, ServerState, ServersState};
+use hafleet_haproxy::text::keyword;
 use tokio::time::Instant;
 
 use super::record::AdoptionRecord;
-use super::server_states::{ServerStates, read_lossy};
 use super::{agent_config, join_with_and};
 use crate::failure::Failure;
 use crate::print;
@@ -26,17 +25,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct StateTransfer {
     /// The PID that the old process reports. That process may still respond just after the reload.
     old_pid: u32,
-    /// The servers that are drained or in maintenance, keyed by `BACKEND/SERVER`.
-    states: BTreeMap<String, AdminState>,
+    servers: ServersState,
 }
 
 impl StateTransfer {
-    /// Reads the states from `haproxy`, which runs `config_file`. Prints a warning if that fails.
-    pub(super) async fn read(haproxy: &HaproxyInstance, config_file: &Path) -> Self {
-        let result = retry(async || {
-            let (_, old_pid, servers) = query(haproxy, &read_lossy(config_file)).await?;
-            let states = servers.out_of_service();
-            Ok(Self { old_pid, states })
+    /// Reads the states from `haproxy` through a socket in `config_text`. Prints a warning if that fails.
+    pub(super) async fn read(haproxy: &HaproxyInstance, config_text: &str) -> Self {
+        let result = try_sockets(haproxy, config_text, async |socket| {
+            let old_pid = socket.info().await?.pid;
+            let servers = socket.servers_state().await?;
+            Ok(Self { old_pid, servers })
         });
         result.await.unwrap_or_else(|error| {
             print::note(&format!(
@@ -46,30 +44,41 @@ impl StateTransfer {
         })
     }
 
-    /// Returns the servers' names for a message, or `None` if all servers are in service.
-    pub(super) fn server_list(&self) -> Option<String> {
-        let names: Vec<_> = self.states.keys().cloned().collect();
+    /// Lists the servers whose state differs from their line in `config_text`, if there are any.
+    pub(super) fn changed_servers(&self, config_text: &str) -> Option<String> {
+        let changed = servers_in_text(config_text).into_iter().filter(|server| {
+            self.state(&server.backend, &server.name)
+                .is_some_and(|state| state != server.configured_state)
+        });
+        let names: Vec<_> = changed
+            .map(|server| format!("{}/{}", server.backend, server.name))
+            .collect();
         (!names.is_empty()).then(|| join_with_and(&names))
     }
 
-    /// Marks the servers in maintenance as `disabled` in the restored files, so that the new process sends them no
-    /// request. The caller reverts the edits after the reload. Skips symlinks and files that are not UTF-8.
-    pub(super) fn disable_in_files(
+    fn state(&self, backend: &str, server: &str) -> Option<AdminState> {
+        self.servers.get(backend, server).map(ServerState::admin)
+    }
+
+    /// Adds `disabled` and `enabled` to the restored files, so that the new process starts with the right servers in
+    /// maintenance. The caller reverts the edits after the reload. Skips symlinks and files that are not UTF-8.
+    pub(super) fn write_to_files(
         &self,
         record: &AdoptionRecord,
         config_text: &str,
     ) -> Result<Vec<TemporaryEdit>, Failure> {
         let mut edits = Vec::new();
         // A state file records `disabled`, and HAProxy would end the maintenance when it next loads a line without it.
-        if config_text.contains("load-server-state-from-file") {
+        if config_text
+            .lines()
+            .any(|line| keyword(line) == "load-server-state-from-file")
+        {
             return Ok(edits);
         }
         for (path, _) in record.files.iter().filter(|(path, _)| !path.is_symlink()) {
             let text = fs::read_to_string(path).unwrap_or_default();
-            let edited = with_disabled_servers(&text, |server| {
-                let key = format!("{}/{}", server.backend, server.name);
-                self.states.get(&key) == Some(&AdminState::Maint)
-            });
+            let edited =
+                with_initial_states(&text, |server| self.state(&server.backend, &server.name));
             if edited != text {
                 agent_config::write(path, &edited)?;
                 edits.push(TemporaryEdit {
@@ -84,28 +93,37 @@ impl StateTransfer {
 
     /// Sets the states in the new process, which runs `config_text`. Prints a warning if that fails.
     pub(super) async fn restore(&self, haproxy: &HaproxyInstance, config_text: &str) {
-        let Some(server_list) = self.server_list() else {
+        if self.servers.iter().next().is_none() {
             return;
-        };
-        let result = retry(async || {
-            let (socket, pid, servers) = query(haproxy, config_text).await?;
+        }
+        let result = try_sockets(haproxy, config_text, async |socket| {
+            let pid = socket.info().await?.pid;
             anyhow::ensure!(
                 pid != self.old_pid,
                 "the old HAProxy process still responds"
             );
-            for (server, state) in &self.states {
-                // A server that was added after the adoption no longer exists.
-                if servers.contains(server) {
-                    let command =
-                        Command::new(&["set", "server", server, "state", state.as_str()])?;
-                    socket.execute(&command).await?;
-                }
+            let actual = socket.servers_state().await?;
+            let mut changes: Vec<_> = actual
+                .iter()
+                .filter_map(|server| {
+                    let state = self.state(&server.backend, &server.name)?;
+                    (state != server.admin())
+                        .then(|| (format!("{}/{}", server.backend, server.name), state))
+                })
+                .collect();
+            // Enable servers before disabling others.
+            changes.sort_by_key(|(_, state)| *state != AdminState::Ready);
+            for (server, state) in changes {
+                let command = Command::new(&["set", "server", &server, "state", state.as_str()])?;
+                socket.execute(&command).await?;
             }
             Ok(())
         });
-        if let Err(error) = result.await {
+        if let Err(error) = result.await
+            && let Some(servers) = self.changed_servers(config_text)
+        {
             print::note(&format!(
-                "cannot restore the state of {server_list}, which may receive traffic again: {error}"
+                "cannot restore the state of {servers}: {error}; check it manually"
             ));
         }
     }
@@ -127,26 +145,19 @@ impl TemporaryEdit {
     }
 }
 
-/// Returns a runtime socket of `haproxy`, with the PID and the server states that it reports.
-async fn query(
+/// Runs `attempt` on each admin socket until it succeeds, for up to [`TIMEOUT`]. HAProxy's master process drops its
+/// connections around a reload.
+async fn try_sockets<T>(
     haproxy: &HaproxyInstance,
     config_text: &str,
-) -> anyhow::Result<(RuntimeSocket, u32, ServerStates)> {
-    let socket = haproxy.responsive_socket(config_text).await;
-    let socket = socket.context("no runtime socket responds")?;
-    let pid = socket.info().await?.pid;
-    let servers = ServerStates::from_socket(&socket).await;
-    let servers = servers.context("HAProxy did not return its statistics")?;
-    Ok((socket, pid, servers))
-}
-
-/// Repeats `attempt` for up to [`TIMEOUT`]. HAProxy's master process drops its connections around a reload.
-async fn retry<T>(attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    attempt: impl AsyncFn(&RuntimeSocket) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
+    for socket in haproxy.admin_sockets(config_text).iter().cycle() {
+        match attempt(socket).await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
             result => return result,
         }
     }
+    anyhow::bail!("HAProxy has no runtime socket with `level admin`")
 }

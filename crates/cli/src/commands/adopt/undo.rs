@@ -13,12 +13,12 @@ use hafleet_kit::file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::AdoptArgs;
 use super::files::strip_directories;
 use super::record::AdoptionRecord;
 use super::selection::format_ports;
-use super::server_states::read_lossy;
 use super::state_transfer::{StateTransfer, TemporaryEdit};
 use super::{agent_config, format_date};
 use crate::failure::{Exit, Failure};
@@ -67,21 +67,28 @@ pub(super) async fn run(
     let haproxy = HaproxyInstance::find()
         .into_iter()
         .find(|candidate| candidate.reads(managed_file) && candidate.is_trusted());
-    let originals = record.files.iter().map(|(_, backup)| read_lossy(backup));
-    let original_config = originals.collect::<Vec<_>>().join("\n");
+    let original_config = record.original_config()?;
+    // HAProxy would pause its listeners while it retries the bind.
+    if let Some(haproxy) = &haproxy
+        && let Some(port) = haproxy.conflicting_port(&original_config)
+    {
+        let message = format!(
+            "nothing was changed: the original configuration binds port {port}; stop the program that now uses it"
+        );
+        return Err(Failure::new(Exit::Refused, message));
+    }
 
     if printer.is_human_readable() {
         print::line(&format_undo_plan(&record, &lost_lines))?;
         if let Some(haproxy) = &haproxy
-            && !haproxy.has_runtime_socket(&original_config)
-            && let Some(servers) = StateTransfer::read(haproxy, managed_file)
+            && haproxy.admin_sockets(&original_config).is_empty()
+            && let Some(servers) = StateTransfer::read(haproxy, &current_config)
                 .await
-                .server_list()
+                .changed_servers(&original_config)
         {
             print::line(&format!(
-                "Drained or in maintenance: {servers}. The original configuration has no runtime socket to \
-                 restore these states, so these servers will receive traffic again unless they are \
-                 configured as `disabled`."
+                "Drained, in maintenance or enabled at runtime: {servers}. The original configuration has no runtime socket with \
+                 `level admin`, so these servers will receive traffic again unless they are configured as `disabled`."
             ))?;
         }
     }
@@ -95,38 +102,37 @@ pub(super) async fn run(
         prompt::confirm("Revert the adoption now?")?;
     }
 
-    // Stop the agent, and reload HAProxy with its original files.
+    // An interruption would leave temporary edits behind, and lose the server states. The handlers stay installed.
+    for kind in [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ] {
+        drop(signal(kind).map_err(anyhow::Error::from)?);
+    }
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
         systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
     }
-    let mut ports_clause = String::new();
-    if let Some(haproxy) = haproxy {
-        // The agent may have reloaded HAProxy or changed its servers until it stopped.
+    let outcome = if let Some(haproxy) = haproxy {
+        // The agent may have reloaded HAProxy until it stopped.
         let haproxy = haproxy.rediscover().unwrap_or(haproxy);
-        let current_config = std::fs::read_to_string(managed_file).unwrap_or(current_config);
-        let states = match haproxy.has_runtime_socket(&original_config) {
-            true => StateTransfer::read(&haproxy, managed_file).await,
-            false => StateTransfer::default(),
-        };
-        let mut edits = Vec::new();
-        let reloaded = async {
-            record.restore_files()?;
-            edits = states.disable_in_files(&record, &original_config)?;
-            reload(&haproxy, &config.haproxy.process()).await
-        };
-        match reloaded.await {
-            Ok(reloaded) => ports_clause = format_ports(&reloaded),
-            Err(failure) => {
-                // HAProxy still runs the configuration that the agent wrote. Write that back, and restart the agent.
-                reinstate_adoption(&record, managed_file, &current_config)?;
-                return Err(failure);
-            }
-        }
-        states.restore(&haproxy, &original_config).await;
-        edits.iter().try_for_each(TemporaryEdit::revert)?;
+        let process_mode = config.haproxy.process();
+        let reloaded = load_original(
+            &record,
+            managed_file,
+            &original_config,
+            &haproxy,
+            &process_mode,
+        )
+        .await?;
+        format!(
+            "HAProxy is running{} with its original configuration.",
+            format_ports(&reloaded)
+        )
     } else {
         record.restore_files()?;
-    }
+        "The original configuration is restored, but HAProxy is not running.".to_owned()
+    };
 
     revert_agent_setup(&record, config).await?;
     AdoptionRecord::remove(&config.data_dir)?;
@@ -140,11 +146,53 @@ pub(super) async fn run(
     };
     printer.print(&report, |_| {
         format!(
-            "HAProxy is running{ports_clause} with its original configuration.{agent_note}\n{0} is still a \
+            "{outcome}{agent_note}\n{0} is still a \
              member of the fleet. An administrator can remove it: hafleet node remove {0}",
             config.node_id
         )
     })
+}
+
+/// Restores the original files and reloads HAProxy, which keeps its server states. Reinstates the adoption on failure.
+async fn load_original(
+    record: &AdoptionRecord,
+    managed_file: &Path,
+    original_config: &str,
+    haproxy: &HaproxyInstance,
+    process_mode: &ProcessMode,
+) -> Result<HaproxyInstance, Failure> {
+    let current_config = std::fs::read_to_string(managed_file)
+        .with_context(|| managed_file.display().to_string())?;
+    // If an earlier attempt was killed, `current_config` may no longer include the other files.
+    let is_joined = !record.files.iter().skip(1).any(|(path, _)| path.exists());
+    let states = match haproxy.admin_sockets(original_config).is_empty() {
+        true => StateTransfer::default(),
+        false => {
+            StateTransfer::read(haproxy, &format!("{current_config}\n{original_config}")).await
+        }
+    };
+    let mut edits = Vec::new();
+    let result = async {
+        record.restore_files()?;
+        edits = states.write_to_files(record, original_config)?;
+        reload(haproxy, process_mode).await
+    }
+    .await;
+    // A reload command can fail, or be interrupted, after HAProxy has started its new process.
+    match result.or_else(|failure| find_new_worker(haproxy).ok_or(failure)) {
+        Ok(reloaded) => {
+            states.restore(haproxy, original_config).await;
+            edits.iter().try_for_each(TemporaryEdit::revert)?;
+            Ok(reloaded)
+        }
+        Err(failure) => {
+            match is_joined {
+                true => reinstate_adoption(record, managed_file, &current_config)?,
+                false => record.restore_files()?,
+            }
+            Err(failure)
+        }
+    }
 }
 
 fn reinstate_adoption(
@@ -254,15 +302,8 @@ async fn reload(
         }
     }
     let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
-    let find_new_worker = || {
-        let mut candidates = HaproxyInstance::find().into_iter();
-        candidates.find(|candidate| {
-            let has_same_config = candidate.files.first() == haproxy.files.first();
-            has_same_config && candidate.worker != haproxy.worker && !candidate.ports().is_empty()
-        })
-    };
     loop {
-        if let Some(reloaded) = find_new_worker() {
+        if let Some(reloaded) = find_new_worker(haproxy) {
             return Ok(reloaded);
         }
         if tokio::time::Instant::now() >= deadline {
@@ -273,6 +314,13 @@ async fn reload(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn find_new_worker(haproxy: &HaproxyInstance) -> Option<HaproxyInstance> {
+    HaproxyInstance::find().into_iter().find(|candidate| {
+        let has_same_config = candidate.files.first() == haproxy.files.first();
+        has_same_config && candidate.worker != haproxy.worker && !candidate.ports().is_empty()
+    })
 }
 
 #[cfg(test)]
