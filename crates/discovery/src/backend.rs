@@ -247,6 +247,10 @@ impl BackendEvaluator {
             self.guard.approve();
         }
         let deferred = self.guard.check(&observation);
+        let names = listed
+            .iter()
+            .map(|server| (server.socket_addr(), server.name.clone()));
+        self.guard.record_names(names.collect());
         if has_check
             && deferred
                 .as_ref()

@@ -198,6 +198,24 @@ fn is_deferred(state: &BackendState) -> bool {
 }
 
 #[test]
+fn reused_address_is_flapping_only_under_the_same_name() {
+    for (names, expected) in [(["x"; 4], "s1 s2 x"), (["a", "b", "c", "d"], "s1 s2")] {
+        let mut leader = Leader::new(SPEC);
+        leader.poll(&[1, 2], &[]);
+        for name in names {
+            let response = SourceResponse {
+                servers: vec![discovered_server(name, 9)],
+                ..SourceResponse::default()
+            };
+            leader.receive_file("/two", Ok(response));
+            leader.evaluate();
+            leader.poll(&[1, 2], &[]);
+        }
+        assert_eq!(leader.evaluate_servers(), expected);
+    }
+}
+
+#[test]
 fn backend_without_servers_does_not_wait_for_all_sources() {
     let mut leader = Leader::new(SPEC);
     leader.receive_file("/one", ok_response(&[1]));

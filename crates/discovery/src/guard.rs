@@ -126,6 +126,8 @@ pub(crate) struct RemovalGuard<K> {
     reappearances: BTreeMap<K, VecDeque<Instant>>,
     /// The removal time of each recently removed item. If such an item returns, that counts as a reappearance.
     removed_at: BTreeMap<K, Instant>,
+    /// The last name of each listed or recently missing item.
+    names: BTreeMap<K, String>,
     /// Whether an operator has approved the deferred removals since the last check.
     is_approved: bool,
 }
@@ -139,6 +141,7 @@ impl<K> Default for RemovalGuard<K> {
             absences: BTreeMap::new(),
             reappearances: BTreeMap::new(),
             removed_at: BTreeMap::new(),
+            names: BTreeMap::new(),
             is_approved: false,
         }
     }
@@ -196,6 +199,22 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             polls,
             required_polls: seen.limits.required_polls,
         })
+    }
+
+    /// Records the names of the listed items. Call this after each check. An item that returns under another name is
+    /// not flapping: for example, Docker gives each new container the address that has just become free.
+    pub(crate) fn record_names(&mut self, names: BTreeMap<K, String>) {
+        for (key, old_name) in std::mem::replace(&mut self.names, names) {
+            match self.names.get(&key) {
+                Some(name) if *name != old_name => {
+                    self.reappearances.remove(&key);
+                }
+                None if self.removed_at.contains_key(&key) || self.absences.contains_key(&key) => {
+                    self.names.insert(key, old_name);
+                }
+                _ => {}
+            }
+        }
     }
 
     fn record_reappearances(&mut self, seen: &Observation<'_, K>) {
