@@ -29,7 +29,7 @@ use super::runtime_apply::commands;
 use crate::down_servers::DownServers;
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::render::{FAIL_OPEN_MAP, RenderedConfig};
-use crate::runtime::{AdminState, RuntimeError, RuntimeSocket, Session};
+use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
 /// A server's polling interval is the time that it has been pending, divided by this number: 6 s after one minute.
 /// Polling slows down because each poll briefly blocks an HAProxy that has many servers.
@@ -164,14 +164,19 @@ impl PendingServers {
         let affected = holds.turnovers.iter().filter(|(name, turnover)| {
             turnover.has_new_addresses() || with_pending.contains(**name)
         });
-        let affected: Vec<_> = affected.collect();
+        let mut affected: BTreeMap<_, _> =
+            affected.map(|(name, turnover)| (*name, turnover)).collect();
+        for step in steps {
+            if let Step::AddBackend { name, .. } = step {
+                affected.remove(name.as_str());
+            }
+        }
         if affected.is_empty() {
             return Ok(holds);
         }
-        let backend_stats = query_backends(socket).await?;
-        for (&name, turnover) in affected {
+        let backend_stats = query_backends(socket, &Vec::from_iter(affected.keys())).await?;
+        for (name, turnover) in affected {
             let Some(id) = backend_id(&backend_stats, name) else {
-                // The plan adds the backend.
                 continue;
             };
             let primary_count = backend_stats
@@ -235,7 +240,7 @@ impl PendingServers {
             return Ok(());
         }
         let deadline = Instant::now() + FIRST_CHECK_TIMEOUT;
-        let backend_stats = query_backends(socket).await?;
+        let backend_stats = query_backends(socket, &Vec::from_iter(&backends)).await?;
         let ids = backends.into_iter();
         let ids: Vec<_> = ids
             .filter_map(|name| backend_id(&backend_stats, name))
@@ -267,7 +272,7 @@ impl PendingServers {
         if backends.is_empty() {
             return Ok(());
         }
-        let backend_stats = query_backends(socket).await?;
+        let backend_stats = query_backends(socket, &Vec::from_iter(&backends)).await?;
         let (unchanged, mut needed) = (Turnover::default(), Vec::new());
         for name in backends {
             let Some(id) = backend_id(&backend_stats, &name) else {
@@ -515,8 +520,21 @@ impl Proxy {
     }
 }
 
-async fn query_backends(socket: &RuntimeSocket) -> Result<Statistics, RuntimeError> {
-    parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?)
+/// Returns the rows of at least the backends in `names`. HAProxy needs tens of milliseconds to list 1,000 backends.
+async fn query_backends(
+    socket: &RuntimeSocket,
+    names: &[impl AsRef<str>],
+) -> Result<Statistics, RuntimeError> {
+    let mask = RowKind::Backend.mask();
+    // The name may select a frontend instead, or be a keyword of the command.
+    if let [name] = names
+        && let Ok(command) = Command::new(&["show", "stat", name.as_ref(), &mask.to_string(), "-1"])
+        && let Ok(statistics) = Statistics::parse(&socket.query(&command).await?)
+        && statistics.backend(name.as_ref()).is_some()
+    {
+        return Ok(statistics);
+    }
+    parse_statistics(&socket.raw_stat(mask).await?)
 }
 
 /// Returns the numeric ID of the backend `name`, or `None` if HAProxy does not have that backend.

@@ -77,6 +77,22 @@ fn listen(socket: TcpSocket) -> TcpListener {
 }
 
 #[test]
+fn new_server_waits_even_if_its_backend_cannot_be_queried_by_name() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let (_reserved, closed_port) = bind_without_listening();
+        let servers = [("old", spawn_app("old").await.port()), ("new", closed_port)];
+        // `domain` is a keyword of `show stat`.
+        let spec_with = |count: usize| spec(10, &servers[..count]).replace(": app", ": domain");
+        apply(&mut proxy, &spec_with(1), 1).await;
+        let added = apply(&mut proxy, &spec_with(2), 2).await;
+        assert_eq!(added.change, ApplyMethod::Runtime);
+        let stats = socket(&home, 1).stat().await.unwrap();
+        assert_eq!(stats.server("domain", "new").unwrap().status(), "DOWN");
+    });
+}
+
+#[test]
 fn new_server_waits_for_first_check_while_others_serve() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
