@@ -57,7 +57,8 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
 
     let mut times = Vec::new();
     for round in 0..=rounds {
-        let name = format!("c{round}");
+        // Docker's filters would also match a hexadecimal name against the start of other containers' IDs.
+        let name = format!("web{round}");
         let poller = ServerPoller::start(&fleet, &name);
         docker.run(&name, &LABELS);
         let served = poller.wait()?;
