@@ -635,10 +635,12 @@ mod tests {
         let path = directory.path().join("haproxy.sock");
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
         let respond = async {
-            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-            stream.read_line(&mut String::new()).await.unwrap();
-            let backends = b"# pxname,svname,iid,type,\nother,BACKEND,2,1,\n\n";
-            stream.write_all(backends).await.unwrap();
+            let backends = "# pxname,svname,iid,type,\nother,BACKEND,2,1,\n\n";
+            for response in ["No such proxy.\n\n", backends] {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                stream.read_line(&mut String::new()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
         };
         let remaining = ServerRef::new("other", "new");
         let mut pending = PendingServers::default();
