@@ -179,3 +179,28 @@ fn remount_neither_moves_nor_pins_the_vip() {
         check_failover_order(fleet, VIP, &fleet.node_numbers())
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn remount_under_a_running_agent_does_not_move_the_vip() {
+    let Some(fixture) = Fixture::start() else {
+        return;
+    };
+    let fleet = &fixture.fleet;
+    // Node 3 would not be chosen for a new VIP.
+    fixture.node_command("drain", &[1, 2]);
+    wait_for_holder(fleet, VIP, &[3]);
+    fixture.node_command("undrain", &[1, 2]);
+    wait_for("all nodes have a rank", FLEET_TIMEOUT, || {
+        check_failover_order(fleet, VIP, &fleet.node_numbers())
+    });
+    let expect_no_move = || {
+        repeat_for(Instant::now(), Duration::from_secs(4), || {
+            assert_eq!(fleet.holders_of(VIP), [3]);
+        });
+    };
+    let empty = Disk::mount(&fleet.node(3).settings().data_dir(), 8);
+    expect_no_move();
+    drop(empty);
+    expect_no_move();
+}

@@ -87,6 +87,8 @@ pub struct VrrpController {
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
     unicast_peers: BTreeMap<IpAddr, Peers>,
+    /// The VIPs of the previous pass. The rank files cannot tell, because they vanish while the disk is unmounted.
+    known_vips: BTreeSet<IpAddr>,
     /// The VIPs that were just added to a running keepalived, each with the last time at which it had no holder.
     ///
     /// The planner treats such a VIP as unassigned until `ADDED_VIP_SETTLE_TIME` after that time. This keeps the
@@ -115,6 +117,7 @@ impl VrrpController {
             unsupervised,
             started_ms: now_ms(),
             first_spec_at: None,
+            known_vips: BTreeSet::new(),
             added_vips: BTreeMap::new(),
             is_idle: false,
             supervised_since: None,
@@ -219,24 +222,21 @@ impl VrrpController {
         *self.unsupervised.lock() = unsupervised;
     }
 
-    /// Adds new VIPs to `added_vips`, and removes VIPs that have settled. A VIP counts as new if it has no rank file.
-    /// This must therefore run before [`Self::write_configuration`], which creates that file.
+    /// Adds new VIPs to `added_vips`, and removes VIPs that have settled.
     fn update_added_vips(&mut self, vips: &[VrrpInstance], view: &View) {
-        let addresses = vips.iter().map(|vip| vip.address);
+        let addresses = vips.iter().map(|vip| vip.address).collect();
+        let previous = std::mem::replace(&mut self.known_vips, addresses);
         let now = Instant::now();
         // If no supervisor is running, keepalived is being configured for the first time, so no VIP counts as added.
         if self.supervised_since.is_some() {
-            let added = addresses
-                .clone()
-                .filter(|address| !self.files.rank_file(*address).exists());
-            self.added_vips.extend(added.map(|address| (address, now)));
+            let added = self.known_vips.difference(&previous);
+            self.added_vips.extend(added.map(|address| (*address, now)));
         }
         self.added_vips.retain(|added, unassigned_at| {
             if holders_of(view, *added).next().is_none() {
                 *unassigned_at = now;
             }
-            let is_still_configured = addresses.clone().any(|address| address == *added);
-            is_still_configured && now < *unassigned_at + ADDED_VIP_SETTLE_TIME
+            self.known_vips.contains(added) && now < *unassigned_at + ADDED_VIP_SETTLE_TIME
         });
     }
 

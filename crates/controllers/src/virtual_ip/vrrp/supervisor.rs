@@ -226,8 +226,12 @@ impl Keepalived {
         match result {
             Ok(text) => {
                 self.configuration_read_at = Instant::now();
-                if !is_locked && let Ok(lock) = self.files.lock() {
-                    self._lock = lock;
+                if !is_locked {
+                    // Skip the ranks of the new mount before its lock makes them count.
+                    self.copy_ranks();
+                    if let Ok(lock) = self.files.lock() {
+                        self._lock = lock;
+                    }
                 }
                 Some(text)
             }
@@ -258,12 +262,15 @@ impl Keepalived {
     }
 
     /// Copies the ranks that have changed on disk to the runtime directory. An unchanged file is skipped, because the
-    /// runtime directory has a newer rank if the agent cannot write to the disk.
+    /// runtime directory has a newer rank if the agent cannot write to the disk. So are the files that a change of the
+    /// mount reveals.
     fn copy_ranks(&mut self) {
+        let is_new_mount = !is_in_use(self.files.directory());
         for address in self.files.ranked_addresses() {
+            let copy = self.runtime.rank_file(address);
             if let Ok(rank) = fs::read_to_string(self.files.rank_file(address))
                 && self.copied_ranks.get(&address) != Some(&rank)
-                && write_if_changed(&self.runtime.rank_file(address), &rank).is_ok()
+                && ((is_new_mount && copy.exists()) || write_if_changed(&copy, &rank).is_ok())
             {
                 self.copied_ranks.insert(address, rank);
             }
@@ -462,5 +469,31 @@ async fn terminate_process(process: ProcessId) {
         .is_err()
     {
         let _ = process.signal(Signal::KILL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remount_does_not_restore_an_old_rank() {
+        let [disk, memory] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let files = VrrpFiles::new(disk.path());
+        let mut keepalived = Keepalived::new(files.clone(), files.lock().unwrap());
+        keepalived.runtime = VrrpFiles::in_directory(memory.path().to_owned());
+        let vip = IpAddr::from([192, 0, 2, 1]);
+        let mut poll_with_rank_on_disk = |rank| {
+            write_if_changed(&files.rank_file(vip), rank).unwrap();
+            write_if_changed(&files.configuration(), "").unwrap();
+            keepalived.read_configuration();
+            keepalived.copy_ranks();
+            fs::read_to_string(keepalived.runtime.rank_file(vip)).unwrap()
+        };
+        assert_eq!(poll_with_rank_on_disk("40"), "40");
+        file::remove_all(files.directory()).unwrap();
+        file::create_dir_all(files.directory()).unwrap();
+        assert_eq!(poll_with_rank_on_disk("-50"), "40");
+        assert_eq!(poll_with_rank_on_disk("30"), "30");
     }
 }
