@@ -212,6 +212,10 @@ fn main() -> ExitCode {
         .into_iter()
         .flat_map(|group| group.measure(&arguments))
         .collect();
+    if results.is_empty() {
+        eprintln!("PART selects no benchmark; docs/contributing/benchmarks.md lists the parts");
+        return ExitCode::from(2);
+    }
     print!("\n{}", measurement::format_table(&results));
     let text = serde_json::to_string_pretty(&results).expect("the results are serializable");
     if let Err(error) = std::fs::write(&arguments.out, text + "\n") {
