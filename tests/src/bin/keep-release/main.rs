@@ -84,7 +84,7 @@ const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
 const EXTENDED_SAME_SHAPE_COMMANDS: [&[&str]; 2] = [&["blocks"], &["rollout"]];
 
 /// Commands that show the stored data of the fleet on hold. Later releases must return the same values.
-const ON_HOLD_SAME_VALUE_COMMANDS: [&[&str]; 11] = [
+const ON_HOLD_SAME_VALUE_COMMANDS: [&[&str]; 12] = [
     &["spec", "history"],
     &["spec", "get"],
     &["file", "list"],
@@ -92,6 +92,7 @@ const ON_HOLD_SAME_VALUE_COMMANDS: [&[&str]; 11] = [
     &["part", "get", "shop/cart"],
     &["pki", "list"],
     &["block", "list"],
+    &["overrides"],
     &["rollout"],
     &["rollback", "--dry-run"],
     &["certificate", "issuer", "list"],

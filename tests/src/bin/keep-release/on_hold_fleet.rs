@@ -1,5 +1,5 @@
 //! Creates and archives a demo fleet that is on hold after a restore. The fleet also has a team's part, sign-in rules,
-//! admissions, block owners, a feed, finished rollouts and unfinished ACME orders.
+//! admissions, blocks, maintenance, a feed, finished rollouts and unfinished ACME orders.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -62,6 +62,9 @@ pub(crate) fn record(archive: &Path) {
     recorder.run("rollout abort");
     recorder.write_input("feed.txt", "127.0.0.98\n");
     recorder.run("file put deny.txt feed.txt --feed --force --wait");
+    recorder.run("block add --user-agent GreedyBot --for 20d --force");
+    recorder.run("maintenance start --backend site --for 20d --retry-after 2m --except 127.0.0.1");
+    recorder.run("maintenance start --host closed.test --wait");
     // Replace the backup with one that matches the archived store.
     recorder.run(&format!("backup @DIR@/{BACKUP}"));
     pack(demo, archive);
