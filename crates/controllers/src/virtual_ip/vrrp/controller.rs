@@ -87,7 +87,7 @@ pub struct VrrpController {
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
     unicast_peers: BTreeMap<IpAddr, Peers>,
-    /// The VIPs of the previous pass. The rank files cannot tell, because they vanish while the disk is unmounted.
+    /// The VIPs of the previous poll. They are kept in memory, because an unmounted disk has no rank files.
     known_vips: BTreeSet<IpAddr>,
     /// The VIPs that were just added to a running keepalived, each with the last time at which it had no holder.
     ///
