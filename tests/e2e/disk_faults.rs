@@ -54,6 +54,24 @@ fn rollback_fails_if_no_quorum_stores_the_end_of_the_canary() {
     }
 }
 
+#[test]
+#[ignore = "needs root"]
+fn pause_and_resume_fail_if_no_quorum_stores_them() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().nodes(2).breakable_disks().start();
+    let spec = |marker| fleet.spec(marker) + "rollout: {waves: [1, 100%], settle: 10m}\n";
+    fleet.apply_and_wait(1, &spec("first"));
+    let client = fleet.client_for(fleet.wait_leader());
+    client.apply(&spec("second"), &[]).expect_code(0);
+    disk::abort_file_system(&fleet.node(fleet.wait_follower()).settings().data_dir());
+    for command in ["pause", "resume"] {
+        let output = client.run(&["rollout", command]);
+        output.expect_failure(EXIT_REFUSED, &["can still take effect"]);
+    }
+}
+
 /// All nodes keep serving. The fleet also keeps a leader, because DNS publication and discovery need no disk.
 #[test]
 #[ignore = "needs root"]

@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hafleet_api::WriteResponse as _;
 use hafleet_api::convert::{duration as to_proto_duration, timestamp_order};
 use hafleet_api::v1::{self, change_outcome::Kind, rollout_node::State, traffic_analysis::Verdict};
 use pbjson_types::Timestamp;
@@ -128,7 +129,8 @@ pub(crate) async fn run(
             };
             // The promotion has only started the last wave.
             printer.print(&response, write_output::format_write)?;
-            waves::follow(&mut client, &staged, &write).await
+            waves::follow(&mut client, &staged, &write).await?;
+            write_watcher::ensure_committed(&response, &write)
         }
         RolloutCommand::Pause(args) => {
             let request = client.request(v1::PauseRolloutRequest {
@@ -136,6 +138,7 @@ pub(crate) async fn run(
                 comment: args.comment,
             });
             let response = into_message(client.admin.pause_rollout(request).await)?;
+            response.require_commit()?;
             let summary =
                 "the rollout is paused for up to a day; continue with `hafleet rollout resume`";
             printer.print(&response, |_| summary.to_owned())
@@ -146,6 +149,7 @@ pub(crate) async fn run(
                 comment: args.comment,
             });
             let response = into_message(client.admin.resume_rollout(request).await)?;
+            response.require_commit()?;
             printer.print(&response, |_| "the rollout is resumed".to_owned())
         }
         RolloutCommand::Abort { write } => {
