@@ -50,12 +50,32 @@ impl CliClient<'_> {
     pub fn run_with(&self, arguments: &[&str], adjust: impl FnOnce(&mut Command)) -> CommandOutput {
         let mut command = self.command(arguments);
         adjust(&mut command);
-        self.run_with_timeout(command, CLI_TIMEOUT, None)
+        self.run_with_timeout(command, CLI_TIMEOUT, |_, _| false)
     }
 
     /// Like [`Self::run`], but kills the command as soon as it has printed `text` to standard output.
     pub fn run_until_output(&self, arguments: &[&str], text: &str) -> CommandOutput {
-        self.run_with_timeout(self.command(arguments), CLI_TIMEOUT, Some(text))
+        self.run_with_timeout(self.command(arguments), CLI_TIMEOUT, |stdout, _| {
+            read_output(stdout).contains(text)
+        })
+    }
+
+    /// Like [`Self::run`], but calls `fault` as soon as the command has printed `progress` to standard error.
+    pub fn run_with_fault(
+        &self,
+        arguments: &[&str],
+        progress: &str,
+        fault: impl FnOnce(),
+    ) -> CommandOutput {
+        let mut fault = Some(fault);
+        let output = self.run_with_timeout(self.command(arguments), CLI_TIMEOUT, |_, stderr| {
+            if let Some(fault) = fault.take_if(|_| read_output(stderr).contains(progress)) {
+                fault();
+            }
+            false
+        });
+        assert!(fault.is_none(), "no {progress:?} before the exit: {output}");
+        output
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -75,16 +95,16 @@ impl CliClient<'_> {
 
     /// Runs an arbitrary command in the client's namespace and waits for it to exit.
     pub fn run_command(&self, command: Command) -> CommandOutput {
-        self.run_with_timeout(command, PROGRAM_TIMEOUT, None)
+        self.run_with_timeout(command, PROGRAM_TIMEOUT, |_, _| false)
     }
 
-    /// Runs `command`, and kills it after `timeout` or once it has printed `last_output`. The output goes to files,
-    /// because a full pipe would block the command.
+    /// Runs `command`, and kills it after `timeout` or once `should_kill` returns true for the files with its standard
+    /// output and error. The output goes to files, because a full pipe would block the command.
     fn run_with_timeout(
         &self,
         mut command: Command,
         timeout: Duration,
-        last_output: Option<&str>,
+        mut should_kill: impl FnMut(&Path, &Path) -> bool,
     ) -> CommandOutput {
         let (stdout_path, stderr_path) = (
             self.scratch.new_path("stdout"),
@@ -101,17 +121,14 @@ impl CliClient<'_> {
                 .spawn()
                 .unwrap_or_else(|error| panic!("{command:?}: {error}")),
         };
-        let read =
-            |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let status = wait_or_kill(&mut child, || {
-            start.elapsed() > timeout
-                || last_output.is_some_and(|text| read(&stdout_path).contains(text))
+            start.elapsed() > timeout || should_kill(&stdout_path, &stderr_path)
         });
         let output = CommandOutput {
             command: format!("{command:?}"),
             code: status.code(),
-            stdout: read(&stdout_path),
-            stderr: read(&stderr_path),
+            stdout: read_output(&stdout_path),
+            stderr: read_output(&stderr_path),
             elapsed: start.elapsed(),
         };
         let _ = (fs::remove_file(stdout_path), fs::remove_file(stderr_path));
@@ -144,7 +161,11 @@ impl CliClient<'_> {
     }
 }
 
-fn wait_or_kill(child: &mut Child, should_kill: impl Fn() -> bool) -> ExitStatus {
+fn read_output(path: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+fn wait_or_kill(child: &mut Child, mut should_kill: impl FnMut() -> bool) -> ExitStatus {
     loop {
         match child
             .try_wait()

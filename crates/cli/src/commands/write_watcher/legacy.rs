@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use hafleet_api::WriteResponse as _;
 use hafleet_api::v1::change_outcome::Kind;
 use hafleet_api::v1::get_change_outcome_request::Checks;
 use hafleet_api::v1::{self, problem};
@@ -192,6 +193,10 @@ pub(super) async fn revert(
         });
         into_message(client.admin.rollback_spec(request).await)
     };
+    let result = result.and_then(|restored| {
+        restored.require_commit()?;
+        Ok(restored)
+    });
     match result {
         Ok(restored) if restored.unchanged => {
             outcome.revert_error = "the rollback would change nothing".to_owned();
