@@ -201,11 +201,17 @@ fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
     fleet.break_route(holder, OTHER_NETWORK, RouteLoss::Unreachable);
     let two_of_three = with_extra_backends(&[OTHER_SERVER; 2]);
     let loopback = with_extra_backends(&[Ipv4Addr::LOCALHOST; 2]);
+    let working = ["spare1", "spare2"].map(|name| {
+        let (address, port) = (SERVERS[0].ip(), SERVERS[0].port());
+        let server = format!("{{name: s, address: {address}, port: {port}}}");
+        format!("  - {{name: {name}, health_check: {FAST_CHECK}, servers: [{server}]}}\n")
+    });
     let specs = [
         ("a template", node_dependent_template(holder, OTHER_SERVER)),
         ("exactly half", with_extra_backends(&[OTHER_SERVER])),
         ("the condition off", two_of_three.clone() + CONDITION_OFF),
         ("loopback servers", loopback.clone()),
+        ("two of five", two_of_three.clone() + &working.concat()),
     ];
     for (case, spec) in specs {
         let moves = fixture.moves_during(|| {
@@ -217,7 +223,7 @@ fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
         assert_eq!(moves, NO_MOVES, "with {case}");
     }
 
-    // Two of three backends are a majority.
+    // Two of three backends are a majority, although no server changes its state.
     fixture.apply(&two_of_three);
     let holder = fixture.wait_served_on(VIP, &others);
     fixture.dns.wait_published(&others);

@@ -36,7 +36,7 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(1_000);
 const URGENT_INTERVAL: Duration = Duration::from_millis(400);
 /// The time between surveys while servers are lacking.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// The shortest time between surveys if no backend is comparable.
+/// The shortest time between surveys if no backend is comparable, or if only a minority of backends is down.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Each statistics row lengthens the time between surveys by this much, which bounds their cost.
 const INTERVAL_PER_ROW: Duration = Duration::from_micros(200);
@@ -57,7 +57,8 @@ pub(crate) struct ReachMonitor {
 /// The event that makes another survey necessary.
 enum Trigger {
     Always,
-    /// The sentinel stops working, or other backends go down.
+    /// The sentinel stops working, or other backends go down. Surveys also repeat while any backend is down, because a
+    /// change to the configuration can turn the same outages into a majority.
     Failure {
         /// The sentinel's backend and server IDs.
         sentinel: (u64, u64),
@@ -99,11 +100,14 @@ impl ReachMonitor {
             Trigger::Always => true,
             _ if self.compare_binds(view).is_some() => true,
             Trigger::Change(surveyed) => running_state(view) != *surveyed,
-            Trigger::Failure { outages: known, .. } if outages(report) != *known => true,
             Trigger::Failure {
                 sentinel: (backend, server),
-                ..
+                outages: known @ (down, _),
             } => {
+                let is_stale = !down.is_empty() && self.next_survey.elapsed() >= IDLE_INTERVAL;
+                if is_stale || outages(report) != *known {
+                    return true;
+                }
                 let row = self.inspector.server_stats(*backend, Some(*server)).await;
                 !matches!(row, Ok(Some(row)) if row.rows().any(is_working))
             }
