@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use crate::canary::SpecSubstitute;
 use crate::composer::{ComposeError, Composer};
-use crate::document_wait::DocumentWait;
+use crate::document_wait::{DocumentWait, Freshness};
 use crate::fallback::{AttemptInputs, Fallback};
 use crate::local_config::{LocalConfig, LocalConfigStore};
 use crate::local_node::{LocalNode, ProxyObservation};
@@ -443,6 +443,8 @@ impl DataPlaneLoop {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
         let fleet = &self.composer.renderer().fleet;
+        // Check this before reading the documents, because newer ones may arrive while the plan is being made.
+        let freshness = Freshness::of(fleet);
         let lacks_document = DocumentKind::ALL.into_iter().any(|kind| {
             let is_absent = self.cluster.document(kind).borrow().is_none();
             is_absent && fleet.is_behind(kind)
@@ -489,15 +491,10 @@ impl DataPlaneLoop {
                 return ApplyAttempt::Finished(ApplyResult::Failed(with_causes(&error)));
             }
         };
-        let may_undo_changes = || {
-            let is_running = self.proxy.process().is_some();
-            is_running
-                && plan.change != ApplyMethod::Nothing
-                && self.composer.renderer().fleet.may_be_behind()
-        };
-        if let Some(until) = self
-            .document_wait
-            .next_check_of_plan(may_undo_changes, Instant::now())
+        let changes_haproxy = plan.change != ApplyMethod::Nothing && self.proxy.process().is_some();
+        if let Some(until) =
+            self.document_wait
+                .next_check_of_plan(changes_haproxy, freshness, Instant::now())
         {
             let reason = "waiting for the fleet's newest documents";
             return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });

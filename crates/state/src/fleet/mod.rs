@@ -100,16 +100,6 @@ impl Fleet {
         newest.copied() > local.map(|local| local.revision_id())
     }
 
-    /// Returns whether any document [is behind](Self::is_behind), or no peer is live to show that it is not.
-    pub fn may_be_behind(&self) -> bool {
-        let view = self.view();
-        let is_isolated = view.known_count() > 1 && view.live_peers().next().is_none();
-        is_isolated
-            || DocumentKind::ALL
-                .into_iter()
-                .any(|kind| self.is_behind(kind))
-    }
-
     /// Returns the current rollout and the text of its candidate spec, which the canaries run.
     pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
         let spec = self.specs.document()?;
