@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use crate::canary::SpecSubstitute;
 use crate::composer::{ComposeError, Composer};
-use crate::document_wait::{DocumentWait, Freshness};
+use crate::document_wait::DocumentWait;
 use crate::fallback::{AttemptInputs, Fallback};
 use crate::local_config::{LocalConfig, LocalConfigStore};
 use crate::local_node::{LocalNode, ProxyObservation};
@@ -41,6 +41,7 @@ use crate::report::{reported_apply_state, shorten};
 use crate::resolver::HostAddresses;
 use crate::server_load::{ReloadSpread, count_load_balancers};
 use crate::shared_limits::SharedLimits;
+use crate::startup_wait::{Freshness, StartupWait};
 
 /// The interval between HAProxy health checks, and the backoff after a failed round.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_000);
@@ -60,6 +61,14 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A placeholder for the ID of a reload, which [`ReloadLog::add`] replaces.
 const UNASSIGNED_RELOAD_ID: u64 = 0;
+
+/// The documents that this loop applies. The blocklist has its own loop.
+const APPLIED_DOCUMENTS: [DocumentKind; 4] = [
+    DocumentKind::Spec,
+    DocumentKind::Secrets,
+    DocumentKind::Endpoints,
+    DocumentKind::Overrides,
+];
 
 enum ApplyAttempt {
     Finished(ApplyResult),
@@ -100,6 +109,9 @@ pub struct DataPlaneLoop {
     /// Combines the documents, and renders them as the desired HAProxy configuration.
     composer: Composer,
     document_wait: DocumentWait,
+    startup_wait: StartupWait,
+    /// The freshness of the documents at the start of the current round.
+    freshness: Freshness,
     fallback: Fallback,
     /// The result of the last apply of the desired spec, as reported through gossip.
     apply_state: ApplyState,
@@ -206,6 +218,8 @@ impl DataPlaneLoop {
             key_missing_since: None,
             composer,
             document_wait: DocumentWait::default(),
+            startup_wait: StartupWait::default(),
+            freshness: Freshness::default(),
             fallback: Fallback::new(local.running_spec_path, RETRY_BACKOFF),
             apply_state,
             endpoints_state: EndpointsState::default(),
@@ -251,6 +265,7 @@ impl DataPlaneLoop {
             }
         }
 
+        self.freshness = Freshness::of(&self.composer.renderer().fleet, &APPLIED_DOCUMENTS);
         // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
         self.secrets.mark_unchanged();
         self.endpoints.mark_unchanged();
@@ -443,8 +458,6 @@ impl DataPlaneLoop {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
         let fleet = &self.composer.renderer().fleet;
-        // Check this before reading the documents, because newer ones may arrive while the plan is being made.
-        let freshness = Freshness::of(fleet);
         let lacks_document = DocumentKind::ALL.into_iter().any(|kind| {
             let is_absent = self.cluster.document(kind).borrow().is_none();
             is_absent && fleet.is_behind(kind)
@@ -491,10 +504,9 @@ impl DataPlaneLoop {
                 return ApplyAttempt::Finished(ApplyResult::Failed(with_causes(&error)));
             }
         };
-        let changes_haproxy = plan.change != ApplyMethod::Nothing && self.proxy.process().is_some();
-        if let Some(until) =
-            self.document_wait
-                .next_check_of_plan(changes_haproxy, freshness, Instant::now())
+        if let Some(until) = self.startup_wait.next_check(self.freshness, Instant::now())
+            && plan.change != ApplyMethod::Nothing
+            && self.proxy.process().is_some()
         {
             let reason = "waiting for the fleet's newest documents";
             return ApplyAttempt::Finished(ApplyResult::Deferred { until, reason });

@@ -9,39 +9,13 @@ use std::time::Duration;
 
 use hafleet_haproxy::elb;
 use hafleet_model::endpoints::SourceId;
-use hafleet_model::{DocumentKind, Endpoints, Spec};
-use hafleet_state::Fleet;
+use hafleet_model::{Endpoints, Spec};
 use tokio::time::Instant;
 
-/// The usual limit of a delay. It allows for fetching the endpoints, and for the leader to merge a fork of them.
+/// The longest delay. It allows for fetching the endpoints, and for the leader to merge a fork of them.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// The limit for an agent that has just started, and is fetching newer documents. It allows for a slow disk or link.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How this node's documents compare with those of its live peers.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Freshness {
-    Current,
-    /// The node has peers, but none is live.
-    Unknown,
-    Behind,
-}
-
-impl Freshness {
-    pub(crate) fn of(fleet: &Fleet) -> Self {
-        let view = fleet.view();
-        let mut kinds = DocumentKind::ALL.into_iter();
-        if view.known_count() > 1 && view.live_peers().next().is_none() {
-            Self::Unknown
-        } else if kinds.any(|kind| fleet.is_behind(kind)) {
-            Self::Behind
-        } else {
-            Self::Current
-        }
-    }
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct DocumentWait {
@@ -50,7 +24,6 @@ pub(crate) struct DocumentWait {
     deadline: Option<Instant>,
     /// Since when the node has lacked a document that a peer has.
     incomplete_since: Option<Instant>,
-    first_plan_at: Option<Instant>,
 }
 
 impl DocumentWait {
@@ -61,25 +34,6 @@ impl DocumentWait {
     pub(crate) fn next_check(&mut self, lacks_document: bool, now: Instant) -> Option<Instant> {
         self.incomplete_since = lacks_document.then(|| self.incomplete_since.unwrap_or(now));
         (now < self.incomplete_since? + TIMEOUT).then_some(now + POLL_INTERVAL)
-    }
-
-    /// Returns when to check again if an agent that has just started must not execute its plan yet. `freshness`
-    /// describes the documents from which the plan was made.
-    ///
-    /// HAProxy can run newer documents than the store has, because a node with a failed disk applies them from memory.
-    pub(crate) fn next_check_of_plan(
-        &mut self,
-        changes_running_haproxy: bool,
-        freshness: Freshness,
-        now: Instant,
-    ) -> Option<Instant> {
-        let first_plan_at = *self.first_plan_at.get_or_insert(now);
-        let timeout = match freshness {
-            Freshness::Current => Duration::ZERO,
-            Freshness::Unknown => TIMEOUT,
-            Freshness::Behind => CATCH_UP_TIMEOUT,
-        };
-        (changes_running_haproxy && now < first_plan_at + timeout).then_some(now + POLL_INTERVAL)
     }
 
     /// Returns the time until which `spec` must wait for newer `endpoints`, or `None` if it can be applied now.
@@ -125,20 +79,6 @@ mod tests {
         assert_eq!(wait.next_check(true, now + TIMEOUT), None);
         assert_eq!(wait.next_check(false, now + TIMEOUT), None);
         assert!(wait.next_check(true, now + TIMEOUT).is_some());
-    }
-
-    #[test]
-    fn restarted_agent_waits_longer_if_a_peer_has_newer_documents() {
-        let (mut wait, start) = (DocumentWait::default(), Instant::now());
-        let mut waits = |freshness, elapsed| {
-            let next_check = wait.next_check_of_plan(true, freshness, start + elapsed);
-            next_check.is_some()
-        };
-        assert!(waits(Freshness::Unknown, Duration::ZERO));
-        assert!(!waits(Freshness::Current, Duration::ZERO));
-        assert!(!waits(Freshness::Unknown, TIMEOUT));
-        assert!(waits(Freshness::Behind, TIMEOUT));
-        assert!(!waits(Freshness::Behind, CATCH_UP_TIMEOUT));
     }
 
     #[test]

@@ -35,6 +35,7 @@ mod server_load;
 mod server_overrides;
 mod shared_limits;
 mod sign_in_checks;
+mod startup_wait;
 mod vip_checks;
 
 pub use address_lists::ListsCache;
@@ -48,6 +49,7 @@ pub use rendered_spec::{RenderedSpec, SpecOrigin};
 pub use renderer::Renderer;
 pub use report::{RunningState, running_state};
 pub use resolver::{ResolverLoop, agent_ports};
+pub use startup_wait::{Freshness, StartupWait};
 pub use vip_checks::address_owner;
 
 #[cfg(test)]

@@ -5,13 +5,14 @@ mod fail2ban;
 mod user_agents;
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{has_command, previous_hafleet};
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::request::{RESPONSE_TIMEOUT, RequestError, http_get_from};
-use hafleet_tests::{CliClient, Fleet, wait_for};
+use hafleet_tests::{CliClient, Fleet, disk, repeat_for, wait_for, wait_until};
 
 use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
@@ -499,4 +500,34 @@ fn follower_relays_the_largest_block_request() {
     block(&["100.65.0.1"]).expect_stderr(&["10001", "deny_file"]);
     block(&[]).expect_code(0);
     assert_eq!(list_blocks(&fleet).networks.len(), 10_000);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unsaved_block_survives_a_restart_of_the_agent() {
+    if !disk::supports_loop_devices() {
+        return;
+    }
+    let fleet = Fleet::builder().breakable_disks().start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let attacker = fleet.add_external_host(1);
+    let follower = fleet.wait_follower();
+    let client = fleet.client_for(fleet.wait_leader());
+    client.run(&["block", "add", "192.0.2.1"]).expect_code(0);
+    let node = fleet.node(follower);
+    disk::abort_file_system(&node.settings().data_dir());
+    // The command reports the follower's failed write.
+    client.run(&["block", "add", ATTACKER]);
+    wait_until("the follower enforces the block", FLEET_TIMEOUT, || {
+        send_request(&attacker, node.traffic_address()) == Err(RequestError::Status(403))
+    });
+
+    fleet.kill_agent(follower);
+    disk::repair(&node.settings().data_dir());
+    // The partition keeps the agent from fetching the blocklist immediately.
+    fleet.partition(follower);
+    node.start_agent();
+    repeat_for(Instant::now(), Duration::from_secs(3), || {
+        assert_blocked(&fleet, &attacker, &[follower]);
+    });
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hafleet_dataplane::ListsCache;
+use hafleet_dataplane::{Freshness, ListsCache, StartupWait};
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, wait_until};
@@ -48,6 +48,7 @@ pub struct BlocklistController {
     status: watch::Sender<BlocklistStatus>,
     haproxy_process: Option<ProcessId>,
     next_expiry: Option<Instant>,
+    startup_wait: StartupWait,
 }
 
 impl BlocklistController {
@@ -60,6 +61,7 @@ impl BlocklistController {
             status: blocklist.status.clone(),
             haproxy_process: None,
             next_expiry: None,
+            startup_wait: StartupWait::default(),
         })
     }
 }
@@ -78,6 +80,13 @@ impl Reconcile for BlocklistController {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.document.mark_unchanged();
         self.haproxy_process = self.blocker.process();
+        let freshness = Freshness::of(&self.fleet, &[DocumentKind::Blocks]);
+        if let Some(until) = self.startup_wait.next_check(freshness, Instant::now())
+            && self.haproxy_process.is_some()
+        {
+            let reason = "waiting for the fleet's newest blocklist";
+            return Outcome::Deferred { until, reason };
+        }
         let stored = self.fleet.blocks.newest();
         // A node that has lost its store must not lift the running HAProxy's blocks before it has fetched them again.
         let may_arrive =
