@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 /// The longest wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest wait for documents that a peer has. It allows for a slow disk or link, but ends before a node that has
-/// booted enters service regardless of its documents.
+/// The longest wait for documents that a peer has. It allows for a slow disk or link. It must stay below
+/// `MAX_PENDING_TIME` in `agent::health::reach`, after which a booted node enters service even with outdated documents.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Freshness {
     Current,
-    /// The node has not heard from a leader, so it may not know about newer revisions.
+    /// The node knows no leader, so newer revisions may exist.
     #[default]
     Unknown,
     Behind,
