@@ -5,12 +5,11 @@
 //! change updates a map in the running process first. It then updates the map file, which later processes load.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use hafleet_model::Blocklist;
 use hafleet_model::blocks::UserAgentText;
 use hafleet_model::spec::Network;
-use tokio::time::timeout;
 
 use super::Inspector;
 use crate::files::FileError;
@@ -18,9 +17,6 @@ use crate::patterns::{PatternEdit, PatternType, PatternUsage};
 use crate::process::ProcessId;
 use crate::render::{BLOCKLIST_MAP, USER_AGENT_MAP, user_agent_map_text};
 use crate::runtime::{PatternRef, RuntimeError, RuntimeSocket};
-
-/// During a reload, the old process can close its socket this long before the new process becomes the active one.
-const HANDOVER_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
@@ -140,14 +136,10 @@ impl Blocker {
     /// # Errors
     /// Fails if the running process or the map file could not be updated.
     pub async fn block(&self, blocks: &Blocklist) -> Result<(), BlockError> {
-        loop {
-            let process = self.process();
-            let result = self.update_maps(blocks).await;
-            let replaced = timeout(HANDOVER_TIME, self.wait_for_new_process(process));
-            if !matches!(result, Err(BlockError::Runtime(_))) || replaced.await.is_err() {
-                return result;
-            }
-        }
+        let is_reliable = |result: &_| !matches!(result, Err(BlockError::Runtime(_)));
+        self.inspector
+            .across_handovers(|| self.update_maps(blocks), is_reliable)
+            .await
     }
 
     async fn update_maps(&self, blocks: &Blocklist) -> Result<(), BlockError> {

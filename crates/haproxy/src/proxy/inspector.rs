@@ -1,6 +1,7 @@
 //! Renders, validates and plans configurations without changing HAProxy. All of this can run while another task
 //! applies a configuration.
 
+mod handover;
 mod rate_limits;
 mod stats;
 
@@ -90,6 +91,8 @@ pub(super) struct Shared {
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
     /// The active process, if it has failed its last conclusive check.
     pub(super) failing: Mutex<Option<ProcessId>>,
+    /// Whether a new process is replacing the active one.
+    is_handing_over: watch::Sender<bool>,
 }
 
 /// The last rendered configuration and its inputs. The cache exists because a leader renders each spec twice: first to
@@ -142,6 +145,7 @@ impl Inspector {
             last_render: Mutex::default(),
             last_applied: Mutex::default(),
             failing: Mutex::default(),
+            is_handing_over: watch::Sender::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -548,6 +552,12 @@ impl Inspector {
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
     pub async fn plan(&self, rendered: &RenderedConfig) -> Result<Plan, PlanError> {
+        // Even a successful plan is unreliable, because it may be for a process that is being replaced.
+        self.across_handovers(|| self.plan_for_active(rendered), |_| false)
+            .await
+    }
+
+    async fn plan_for_active(&self, rendered: &RenderedConfig) -> Result<Plan, PlanError> {
         let current = self.current.borrow().clone();
         let undo_external_reload = || {
             let reason = "HAProxy has loaded a configuration file that was changed outside hafleet";

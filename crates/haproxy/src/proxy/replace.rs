@@ -132,13 +132,13 @@ impl Proxy {
         let old = self.inspector.live_process();
         // The old process's blocklist counters disappear with it. Read them now, which adds them to the agent's totals.
         Blocker::new(self.inspector()).counts().await;
-        self.watchdog.set_reloading(true);
+        let handover = self.inspector.begin_handover();
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
         } else {
             self.replace_directly(&next, old).await
         };
-        self.watchdog.set_reloading(false);
+        drop(handover);
         self.clean_up_firewall().await;
         self.remove_stale_files();
         if replaced.is_ok() {

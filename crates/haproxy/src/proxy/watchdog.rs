@@ -14,8 +14,6 @@
 //! own watchdog aborts the process in that case.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::StallReason;
@@ -45,37 +43,25 @@ pub struct Hang {
 #[derive(Debug)]
 pub(super) struct Watchdog {
     hang: watch::Receiver<Option<Hang>>,
-    is_reloading: Arc<AtomicBool>,
     _task: JoinSet<()>,
 }
 
 impl Watchdog {
     pub(super) fn spawn(inspector: Inspector) -> Self {
         let (hang_sender, hang) = watch::channel(None);
-        let is_reloading = Arc::default();
         let monitor = Monitor {
             inspector,
             hang: hang_sender,
-            is_reloading: Arc::clone(&is_reloading),
             scanned_for: None,
             processes: BTreeMap::new(),
         };
         let mut task = JoinSet::new();
         task.spawn(monitor.run());
-        Self {
-            hang,
-            is_reloading,
-            _task: task,
-        }
+        Self { hang, _task: task }
     }
 
     pub(super) fn watch_hang(&self) -> watch::Receiver<Option<Hang>> {
         self.hang.clone()
-    }
-
-    /// Specifies whether a reload is in progress. The new process has listeners before it becomes the active process.
-    pub(super) fn set_reloading(&self, is_reloading: bool) {
-        self.is_reloading.store(is_reloading, Ordering::Relaxed);
     }
 }
 
@@ -89,7 +75,6 @@ struct WatchedProcess {
 struct Monitor {
     inspector: Inspector,
     hang: watch::Sender<Option<Hang>>,
-    is_reloading: Arc<AtomicBool>,
     /// The active process at the time when `processes` was listed.
     scanned_for: Option<ProcessId>,
     processes: BTreeMap<ProcessId, WatchedProcess>,
@@ -157,7 +142,8 @@ impl Monitor {
     fn update_process_list(&mut self, active: Option<ProcessId>) {
         let has_changed = std::mem::replace(&mut self.scanned_for, active) != active;
         let has_exited = active.is_none() && self.inspector.watch_active().borrow().is_some();
-        if has_changed || has_exited || self.is_reloading.load(Ordering::Relaxed) {
+        // During a handover, the new process has listeners before it becomes the active process.
+        if has_changed || has_exited || self.inspector.is_handing_over() {
             let found = self.inspector.supervised_processes();
             for process in found.into_iter().chain(active) {
                 self.processes.entry(process).or_default();

@@ -250,3 +250,40 @@ fn template_is_applied_and_its_changes_are_detected() {
         assert_eq!(applied.plan.reason, "defaults changed");
     });
 }
+
+#[test]
+fn queries_succeed_during_a_reload() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let server = spawn_app("a").await;
+        let with_timeout =
+            |seconds: u64| spec(&format!(", timeouts: {{client: {seconds}s}}"), server, 100);
+        apply(&mut proxy, &with_timeout(1), 1).await;
+        // Every other reload applies this spec, so planning it queries every other process.
+        let rendered = render_spec(&proxy, &with_timeout(1));
+        let inspector = proxy.inspector();
+        let planning = tokio::spawn(async move {
+            loop {
+                let plan = inspector.plan(&rendered).await.unwrap();
+                assert_ne!(plan.change, ApplyMethod::Start);
+                assert!(!plan.reason.contains("unreachable"), "{}", plan.reason);
+                tokio::task::yield_now().await;
+            }
+        });
+        let inspector = proxy.inspector();
+        let scraping = tokio::spawn(async move {
+            loop {
+                let with_info = true;
+                assert!(inspector.raw_stats(1, with_info).await.unwrap().is_some());
+                inspector.stick_tables().await.unwrap();
+            }
+        });
+        for sequence in 2..12 {
+            apply(&mut proxy, &with_timeout(2 - sequence % 2), sequence).await;
+        }
+        for task in [planning, scraping] {
+            task.abort();
+            assert!(task.await.unwrap_err().is_cancelled());
+        }
+    });
+}

@@ -29,13 +29,10 @@ impl Inspector {
     ) -> Result<ClientRates, RuntimeError> {
         // Counts up to `threshold` are omitted. A client's omitted counts thus total at most a quarter of the limit.
         let threshold = limit.requests / 4 / node_count.max(1);
-        match self.live_process() {
-            Some(current) => {
-                let socket = RuntimeSocket::new(&current.socket);
-                socket.client_rates(&limit.table, threshold).await
-            }
-            None => Ok(ClientRates::new()),
-        }
+        let query = |socket: RuntimeSocket| async move {
+            socket.client_rates(&limit.table, threshold).await
+        };
+        Ok(self.query_active(query).await?.unwrap_or_default())
     }
 
     /// Stores the other nodes' client counts for `limit` in HAProxy.
@@ -47,14 +44,11 @@ impl Inspector {
         limit: &SharedRateLimit,
         remote_rates: &ClientRates,
     ) -> Result<(), RuntimeError> {
-        match self.live_process() {
-            Some(current) => {
-                let socket = RuntimeSocket::new(&current.socket);
-                socket
-                    .set_client_rates(&limit.peer_table, remote_rates)
-                    .await
-            }
-            None => Ok(()),
-        }
+        let update = |socket: RuntimeSocket| async move {
+            socket
+                .set_client_rates(&limit.peer_table, remote_rates)
+                .await
+        };
+        self.query_active(update).await.map(drop)
     }
 }

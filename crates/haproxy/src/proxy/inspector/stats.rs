@@ -73,13 +73,8 @@ impl Inspector {
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
     pub async fn served_certificates(&self) -> Result<Vec<ServedCertificate>, RuntimeError> {
-        match self.live_process() {
-            Some(current) => {
-                let socket = RuntimeSocket::new(&current.socket);
-                socket.served_certificates().await
-            }
-            None => Ok(Vec::new()),
-        }
+        let query = |socket: RuntimeSocket| async move { socket.served_certificates().await };
+        Ok(self.query_active(query).await?.unwrap_or_default())
     }
 
     /// Returns `(name, is_managed_by_fleet)` for the certificate `file`.
@@ -111,6 +106,7 @@ impl Inspector {
         backend_id: u64,
         server_id: Option<u64>,
     ) -> Result<Option<Statistics>, RuntimeError> {
+        // The IDs belong to one process, so the query must not be repeated after a reload.
         let Some(current) = self.live_process() else {
             return Ok(None);
         };
@@ -133,19 +129,18 @@ impl Inspector {
         mask: u8,
         with_info: bool,
     ) -> Result<Option<RawStats>, RuntimeError> {
-        let Some(current) = self.live_process() else {
-            return Ok(None);
-        };
-        let socket = RuntimeSocket::new(&current.socket);
-        let mut stats = RawStats::default();
-        if mask != 0 {
-            let rows = socket.raw_stat(mask).await?;
-            stats.stat = render::without_empty_slots(rows, || self.config_text_or_empty());
-        }
-        if with_info {
-            stats.info = socket.query(&Command::from_static("show info")).await?;
-        }
-        Ok(Some(stats))
+        self.query_active(|socket| async move {
+            let mut stats = RawStats::default();
+            if mask != 0 {
+                let rows = socket.raw_stat(mask).await?;
+                stats.stat = render::without_empty_slots(rows, || self.config_text_or_empty());
+            }
+            if with_info {
+                stats.info = socket.query(&Command::from_static("show info")).await?;
+            }
+            Ok(stats)
+        })
+        .await
     }
 
     /// Reads the configuration file. Callers need it to tell which servers are `server-template` slots.
@@ -162,13 +157,9 @@ impl Inspector {
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
     pub async fn stick_tables(&self) -> Result<String, RuntimeError> {
-        match self.live_process() {
-            Some(current) => {
-                let socket = RuntimeSocket::new(&current.socket);
-                socket.query(&Command::from_static("show table")).await
-            }
-            None => Ok(String::new()),
-        }
+        let command = &Command::from_static("show table");
+        let query = |socket: RuntimeSocket| async move { socket.query(command).await };
+        Ok(self.query_active(query).await?.unwrap_or_default())
     }
 
     /// Enables the collection of statistics for [`Self::old_process_stats`].
