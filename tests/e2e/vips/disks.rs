@@ -204,3 +204,38 @@ fn remount_under_a_running_agent_does_not_move_the_vip() {
     drop(empty);
     expect_no_move();
 }
+
+#[test]
+#[ignore = "needs root"]
+fn restart_with_an_outdated_drain_does_not_move_the_vip() {
+    let Some(fixture) = Fixture::start() else {
+        return;
+    };
+    let (fleet, victim) = (&fixture.fleet, fixture.victim);
+    let (node, others) = (fleet.node(victim), fleet.all_except(&[victim]));
+    fixture.node_command("drain", &[victim]);
+    wait_for_holder(fleet, VIP, &others);
+
+    // The victim's store keeps the drain, and misses all later changes.
+    disk::abort_file_system(&node.settings().data_dir());
+    fixture.node_command("undrain", &[victim]);
+    fixture.node_command("drain", &others);
+    wait_for_holder(fleet, VIP, &[victim]);
+    fixture.node_command("undrain", &others);
+
+    fleet.kill_agent(victim);
+    disk::repair(&node.settings().data_dir());
+    // The restarted agent cannot fetch the drains from suspended peers. It waits 4 s for them, so a later move is allowed.
+    for &number in &others {
+        fleet.suspend_agent(number);
+    }
+    let wait_ends_at = Instant::now() + Duration::from_secs(4);
+    node.start_agent();
+    repeat_for(Instant::now(), Duration::from_secs(3), || {
+        let holders = fleet.holders_of(VIP);
+        assert!(
+            holders == [victim] || Instant::now() >= wait_ends_at,
+            "{holders:?}"
+        );
+    });
+}

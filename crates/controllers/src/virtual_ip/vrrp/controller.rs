@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Liveness, View};
-use hafleet_dataplane::{Networks, address_owner, has_address};
+use hafleet_dataplane::{Freshness, Networks, StartupWait, address_owner, has_address};
 use hafleet_haproxy::{Inspector, is_in_use};
 use hafleet_kit::file;
 use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
@@ -78,6 +78,7 @@ pub struct VrrpController {
     started_ms: i64,
     /// When this run of the agent first saw a spec.
     first_spec_at: Option<Instant>,
+    startup_wait: StartupWait,
     /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
     supervised_since: Option<Instant>,
@@ -117,6 +118,7 @@ impl VrrpController {
             unsupervised,
             started_ms: now_ms(),
             first_spec_at: None,
+            startup_wait: StartupWait::default(),
             known_vips: BTreeSet::new(),
             added_vips: BTreeMap::new(),
             is_idle: false,
@@ -189,6 +191,8 @@ impl VrrpController {
             return write_result;
         }
 
+        let freshness = Freshness::of(&self.fleet, &[DocumentKind::Overrides]);
+        let waits_until = self.startup_wait.next_check(freshness, Instant::now());
         let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let mut hosts = failover_hosts(&view, &drained);
@@ -202,7 +206,11 @@ impl VrrpController {
         }
         self.held = self.held_vips(&vips, &hosts);
         self.update_report(&vips);
-        self.update_ranks(&vips, &view, &hosts, drained.contains(&self.fleet.node))
+        // The saved drains may be outdated, and keepalived still has the ranks of the agent's previous run.
+        let is_drained = waits_until
+            .is_none()
+            .then(|| drained.contains(&self.fleet.node));
+        self.update_ranks(&vips, &view, &hosts, is_drained)
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))?;
         write_result
     }
@@ -364,13 +372,13 @@ impl VrrpController {
     /// unchanged so that VRRP can settle. A VIP in `added_vips` is ranked regardless of its holders.
     ///
     /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty. A drain or a fault of
-    /// this node takes effect immediately.
+    /// this node takes effect immediately. While `is_drained` is unknown, only a fault changes a rank.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
         view: &View,
         hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
-        is_drained: bool,
+        is_drained: Option<bool>,
     ) -> io::Result<()> {
         let holders = self.sole_holders(vips, view);
         let all_have_one_holder = holders.len() == vips.len();
@@ -378,7 +386,8 @@ impl VrrpController {
         let fault = view
             .local_member()
             .and_then(|member| member.report.serving_fault());
-        let is_leaving = is_drained || matches!(fault, Some(ServingFault::Lacking(_)));
+        let is_leaving =
+            is_drained == Some(true) || matches!(fault, Some(ServingFault::Lacking(_)));
         self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or_else(Instant::now));
         let is_handing_over = self
             .leaving_since
@@ -393,7 +402,8 @@ impl VrrpController {
                 self.record_remote_vip(vip.address, holder, order);
             }
 
-            let may_change_rank = holder.is_some() || self.added_vips.contains_key(&vip.address);
+            let may_change_rank = is_drained.is_some()
+                && (holder.is_some() || self.added_vips.contains_key(&vip.address));
             let is_rebalance =
                 order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
             let is_postponed = is_rebalance && !all_have_one_holder;
@@ -407,7 +417,7 @@ impl VrrpController {
                 _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
                 // A suspect node keeps its VIPs, but does not take one from a drained node.
                 _ if fault == Some(ServingFault::Suspect) && !is_holder => Rank::Failing,
-                _ if is_drained => Rank::Drained,
+                _ if is_drained == Some(true) => Rank::Drained,
                 _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
