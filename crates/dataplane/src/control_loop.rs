@@ -62,14 +62,6 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A placeholder for the ID of a reload, which [`ReloadLog::add`] replaces.
 const UNASSIGNED_RELOAD_ID: u64 = 0;
 
-/// The documents that this loop applies. The blocklist has its own loop.
-const APPLIED_DOCUMENTS: [DocumentKind; 4] = [
-    DocumentKind::Spec,
-    DocumentKind::Secrets,
-    DocumentKind::Endpoints,
-    DocumentKind::Overrides,
-];
-
 enum ApplyAttempt {
     Finished(ApplyResult),
     RetryWithEarlierEndpoints,
@@ -265,7 +257,8 @@ impl DataPlaneLoop {
             }
         }
 
-        self.freshness = Freshness::of(&self.composer.renderer().fleet, &APPLIED_DOCUMENTS);
+        // The blocklist has its own loop, but a reload would load the saved blocks.
+        self.freshness = Freshness::of(&self.composer.renderer().fleet, &DocumentKind::ALL);
         // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
         self.secrets.mark_unchanged();
         self.endpoints.mark_unchanged();
