@@ -526,8 +526,12 @@ fn unsaved_block_survives_a_restart_of_the_agent() {
     disk::repair(&node.settings().data_dir());
     // The partition keeps the agent from fetching the blocklist immediately.
     fleet.partition(follower);
+    // The agent waits 4 s for a leader, so a later response proves nothing.
+    let wait_ends_at = Instant::now() + Duration::from_secs(4);
     node.start_agent();
     repeat_for(Instant::now(), Duration::from_secs(3), || {
-        assert_blocked(&fleet, &attacker, &[follower]);
+        let response = send_request(&attacker, node.traffic_address());
+        let is_blocked = response == Err(RequestError::Status(403));
+        assert!(is_blocked || Instant::now() >= wait_ends_at, "{response:?}");
     });
 }
