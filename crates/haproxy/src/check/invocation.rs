@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{Child, Command};
 
-use super::{Checker, SandboxAccess, ToolError};
+use super::{Checker, OwnedChild, SandboxAccess, ToolError};
 use crate::process::haproxy_environment;
 use crate::render::quote_word;
 use crate::sandbox::{
@@ -104,11 +103,11 @@ impl CheckInvocation<'_> {
             .spawn(&SandboxRequest::Check(request), Stdio::null())
             .await?;
         let run_error = |source| self.run_error(source);
-        let stderr = match child.stderr.take() {
+        let stderr = match child.process.stderr.take() {
             Some(pipe) => read_truncated(pipe).await.map_err(run_error)?,
             None => String::new(),
         };
-        let status = child.wait().await.map_err(run_error)?;
+        let status = child.process.wait().await.map_err(run_error)?;
         if let ExitReason::SetupFailed(reason) = ExitReason::classify(status, &stderr, limits) {
             let binary = self.checker.binary.path.clone();
             return Err(ToolError::SandboxFailed { binary, reason });
@@ -145,7 +144,7 @@ impl CheckInvocation<'_> {
         &self,
         request: &SandboxRequest,
         stdout: Stdio,
-    ) -> Result<Child, ToolError> {
+    ) -> Result<OwnedChild, ToolError> {
         let run_error = |source| self.run_error(source);
         // The sandbox process reads its request from stdin. If the sandbox is disabled, a check runs HAProxy directly.
         let (mut command, payload) = match request {
@@ -180,11 +179,8 @@ impl CheckInvocation<'_> {
             let service_variables = self.context.variables.iter();
             command.envs(service_variables.map(|(name, value)| (name, value)));
         }
-        let mut child = Command::from(command)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(run_error)?;
-        if let Some(mut input) = child.stdin.take() {
+        let mut child = OwnedChild::spawn(command).await.map_err(run_error)?;
+        if let Some(mut input) = child.process.stdin.take() {
             // The write fails only if the child has already exited. The caller then reports the exit status.
             let _ = input.write_all(&payload).await;
         }

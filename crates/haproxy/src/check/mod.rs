@@ -6,6 +6,7 @@
 //! Some users may only preview a spec, and not apply it. For those users, a `SandboxAccess` limits the files and
 //! variables that HAProxy can read, and file contents are redacted from HAProxy's messages.
 
+mod child;
 mod hostnames;
 mod invocation;
 mod message;
@@ -27,6 +28,7 @@ use crate::state_file::EMPTY as EMPTY_STATE_FILE;
 
 use hostnames::HostnameResolver;
 
+pub(crate) use child::OwnedChild;
 pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;

@@ -9,14 +9,13 @@ use hafleet_haproxy_config::dry_run::{DryRun, ServerStates};
 use hafleet_identity::Bundle;
 use hafleet_model::spec::{Diagnostics, SpecPermission};
 use tempfile::TempDir;
-use tokio::process::Child;
 
 use super::log::RequestLog;
 use super::{DryRunInput, FleetState};
 use crate::aux_files::{write_aux_files, write_transient};
 use crate::check::{
-    CheckError, CheckInvocation, Checker, Severity, StartContext, ToolError, parse_diagnostics,
-    read_truncated, redact_diagnostics,
+    CheckError, CheckInvocation, Checker, OwnedChild, Severity, StartContext, ToolError,
+    parse_diagnostics, read_truncated, redact_diagnostics,
 };
 use crate::proxy::blocklist_maps;
 use crate::render::{Prelude, quote_word};
@@ -93,7 +92,7 @@ fn write_certificate(dir: &Path) -> io::Result<String> {
 
 /// A running dry-run HAProxy. Dropping it kills the process.
 pub(super) struct DryRunProcess<'a> {
-    child: Child,
+    child: OwnedChild,
     checker: &'a Checker<'a>,
     input: DryRunInput<'a>,
     files: &'a DryRunFiles,
@@ -132,8 +131,8 @@ impl<'a> DryRunProcess<'a> {
         log: &RequestLog,
         requests: impl Future<Output = T>,
     ) -> Result<T, CheckError> {
-        let (Some(stdout), Some(stderr)) = (self.child.stdout.take(), self.child.stderr.take())
-        else {
+        let process = &mut self.child.process;
+        let (Some(stdout), Some(stderr)) = (process.stdout.take(), process.stderr.take()) else {
             return Err(self
                 .checker
                 .dry_run_error("the child's output was not captured"));
@@ -145,7 +144,7 @@ impl<'a> DryRunProcess<'a> {
             output = requests => Ok(output),
         };
         // Wait for HAProxy to exit before its temporary files are removed.
-        let _ = self.child.kill().await;
+        let _ = self.child.process.kill().await;
         result
     }
 

@@ -2,11 +2,17 @@
 //! prediction is a *trace*. A trace must either match what a real client gets, or list its *differences*: the reasons
 //! why production might behave differently from the dry run.
 
+use std::future::poll_fn;
 use std::process::Command;
+use std::sync::mpsc;
+use std::task::Context;
+use std::thread;
+use std::time::Duration;
 
 use hafleet_haproxy::dry_run::{DryRunDifference, HttpVersion, RouteOutcome, RouteTrace};
 use hafleet_model::spec::RouteTest;
 use serde_json::json;
+use tokio::runtime::Handle;
 
 use crate::harness::{Home, apply, sandboxed};
 use crate::route_traces::trace_requests;
@@ -268,5 +274,31 @@ backend chained
             let actual = (traces[0].to_string(), kinds.collect::<Vec<_>>());
             assert_eq!(actual, (result.to_owned(), differences.to_vec()), "{text}");
         }
+    });
+}
+
+#[test]
+fn dry_run_outlives_the_threads_that_poll_it() {
+    sandboxed(async || {
+        let mut tracing = Some(Box::pin(async {
+            let spec = spec("frontend web\n    bind :80\n    http-request deny\n");
+            trace_requests(&Home::new(), &spec, &vec![request("http://a/"); 3]).await
+        }));
+        // Poll each time from a new thread that soon exits, as an idle thread of the runtime does.
+        let traces = poll_fn(|context| {
+            let (mut future, waker) = (tracing.take().unwrap(), context.waker().clone());
+            let (runtime, (sender, polled)) = (Handle::current(), mpsc::channel());
+            thread::spawn(move || {
+                let _runtime = runtime.enter();
+                let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
+                sender.send((future, poll)).unwrap();
+                thread::sleep(Duration::from_millis(250));
+            });
+            let (future, poll) = polled.recv().unwrap();
+            tracing = Some(future);
+            thread::sleep(Duration::from_millis(100));
+            poll
+        });
+        assert_eq!(traces.await[2][0].to_string(), "status 403");
     });
 }

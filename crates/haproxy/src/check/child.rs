@@ -1,0 +1,32 @@
+//! Starts a child process that may ask to be killed when the agent dies.
+//!
+//! Linux sends that signal when the *thread* that started the child exits (prctl(2), `PR_SET_PDEATHSIG`). Any thread of
+//! the runtime can become idle and exit, so each child occupies a thread for as long as it is needed.
+
+use std::convert::Infallible;
+use std::io;
+
+use tokio::process::{Child, Command};
+use tokio::sync::oneshot;
+
+/// A child process. Dropping it kills the process.
+pub(crate) struct OwnedChild {
+    pub(crate) process: Child,
+    /// Dropping this releases the parent thread.
+    _parent_thread: oneshot::Sender<Infallible>,
+}
+
+impl OwnedChild {
+    pub(super) async fn spawn(command: std::process::Command) -> io::Result<Self> {
+        let (sender, spawned) = oneshot::channel();
+        let (parent_thread, released) = oneshot::channel();
+        tokio::task::spawn_blocking(move || {
+            let _ = sender.send(Command::from(command).kill_on_drop(true).spawn());
+            let _ = released.blocking_recv();
+        });
+        Ok(Self {
+            process: spawned.await.map_err(io::Error::other)??,
+            _parent_thread: parent_thread,
+        })
+    }
+}
