@@ -17,6 +17,10 @@ use crate::systemd;
 /// The time limit for each of two steps when the agent exits: stopping its threads, and printing its error.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a spare thread waits for work before it exits and frees its stack. Spare threads take turns, so with tokio's
+/// default of 10 s, one blocking call per second would keep ten of them alive.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
     memory::reexec_with_tuned_malloc();
     if args.check
@@ -68,6 +72,7 @@ fn check_or_run(args: &AgentArgs) -> Result<(), Failure> {
     let config = hafleet_agent::Config::load(&args.config).map_err(Failure::invalid)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .enable_all()
         .build()
         .map_err(anyhow::Error::from)?;
