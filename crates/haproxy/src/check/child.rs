@@ -20,6 +20,10 @@ impl OwnedChild {
     pub(super) async fn spawn(command: std::process::Command) -> io::Result<Self> {
         let (sender, spawned) = oneshot::channel();
         let (parent_thread, released) = oneshot::channel();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "one thread per check or dry run, which has a time limit"
+        )]
         tokio::task::spawn_blocking(move || {
             let _ = sender.send(Command::from(command).kill_on_drop(true).spawn());
             let _ = released.blocking_recv();
