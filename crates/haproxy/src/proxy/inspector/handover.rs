@@ -48,10 +48,11 @@ impl Inspector {
                 return result;
             }
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + MAX_WAIT);
-            let finished = timeout_at(deadline, handovers.wait_for(|is_active| !is_active));
-            if Instant::now() >= deadline || finished.await.is_err() {
+            if Instant::now() >= deadline {
                 return result;
             }
+            // Repeat the query even after a timeout, because the new process may be active already.
+            let _ = timeout_at(deadline, handovers.wait_for(|is_active| !is_active)).await;
         }
     }
 
