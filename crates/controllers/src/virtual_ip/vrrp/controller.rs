@@ -192,7 +192,10 @@ impl VrrpController {
         }
 
         let freshness = Freshness::of(&self.fleet, &[DocumentKind::Overrides]);
-        let waits_until = self.startup_wait.next_check(freshness, Instant::now());
+        let is_waiting = self
+            .startup_wait
+            .next_check(freshness, Instant::now())
+            .is_some();
         let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let mut hosts = failover_hosts(&view, &drained);
@@ -206,11 +209,8 @@ impl VrrpController {
         }
         self.held = self.held_vips(&vips, &hosts);
         self.update_report(&vips);
-        // The saved drains may be outdated, and keepalived still has the ranks of the agent's previous run.
-        let is_drained = waits_until
-            .is_none()
-            .then(|| drained.contains(&self.fleet.node));
-        self.update_ranks(&vips, &view, &hosts, is_drained)
+        let is_drained = drained.contains(&self.fleet.node);
+        self.update_ranks(&vips, &view, &hosts, is_drained, is_waiting)
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))?;
         write_result
     }
@@ -372,13 +372,16 @@ impl VrrpController {
     /// unchanged so that VRRP can settle. A VIP in `added_vips` is ranked regardless of its holders.
     ///
     /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty. A drain or a fault of
-    /// this node takes effect immediately. While `is_drained` is unknown, only a fault changes a rank.
+    /// this node takes effect immediately.
+    ///
+    /// While a restarted agent `is_waiting` for the current drains, only a fault changes the ranks of its previous run.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
         view: &View,
         hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
-        is_drained: Option<bool>,
+        is_drained: bool,
+        is_waiting: bool,
     ) -> io::Result<()> {
         let holders = self.sole_holders(vips, view);
         let all_have_one_holder = holders.len() == vips.len();
@@ -387,7 +390,7 @@ impl VrrpController {
             .local_member()
             .and_then(|member| member.report.serving_fault());
         let is_leaving =
-            is_drained == Some(true) || matches!(fault, Some(ServingFault::Lacking(_)));
+            (is_drained && !is_waiting) || matches!(fault, Some(ServingFault::Lacking(_)));
         self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or_else(Instant::now));
         let is_handing_over = self
             .leaving_since
@@ -402,8 +405,8 @@ impl VrrpController {
                 self.record_remote_vip(vip.address, holder, order);
             }
 
-            let may_change_rank = is_drained.is_some()
-                && (holder.is_some() || self.added_vips.contains_key(&vip.address));
+            let may_change_rank =
+                !is_waiting && (holder.is_some() || self.added_vips.contains_key(&vip.address));
             let is_rebalance =
                 order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
             let is_postponed = is_rebalance && !all_have_one_holder;
@@ -417,7 +420,8 @@ impl VrrpController {
                 _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
                 // A suspect node keeps its VIPs, but does not take one from a drained node.
                 _ if fault == Some(ServingFault::Suspect) && !is_holder => Rank::Failing,
-                _ if is_drained == Some(true) => Rank::Drained,
+                _ if is_drained && is_waiting => continue,
+                _ if is_drained => Rank::Drained,
                 _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
