@@ -535,3 +535,32 @@ fn unsaved_block_survives_a_restart_of_the_agent() {
         assert!(is_blocked || Instant::now() >= wait_ends_at, "{response:?}");
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn block_is_not_confirmed_while_a_new_process_lacks_it() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let spec = fleet.spec("first");
+    fleet.apply_and_wait(1, &spec);
+    let attacker = fleet.add_external_host(1);
+    // The script pauses a new process that has loaded its maps, for as long as the marker exists.
+    let marker = fleet.scratch().new_path("paused");
+    let script = format!(
+        "core.register_init(function()\n  io.open({marker:?}, 'w'):close()\n  while os.rename({marker:?}, {marker:?}) do end\nend)\n"
+    );
+    let script = fleet.scratch().file("pause.lua", &script);
+    let spec = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
+    let client = fleet.client();
+    client.apply(&spec, &[]).expect_code(0);
+    wait_until("the new process pauses", FLEET_TIMEOUT, || marker.exists());
+
+    let block = || client.run(&["block", "add", ATTACKER]);
+    let during_reload = block();
+    assert_blocked(&fleet, &attacker, &[1]);
+    std::fs::remove_file(&marker).expect("the marker exists");
+    during_reload.expect_failure(EXIT_FAILED, &["n1"]);
+    wait_until("the block is confirmed", FLEET_TIMEOUT, || {
+        block().code == Some(0)
+    });
+    assert_blocked(&fleet, &attacker, &[1]);
+}

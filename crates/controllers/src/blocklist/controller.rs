@@ -1,6 +1,7 @@
 //! Applies the blocklist to the local HAProxy, without waiting for a reload. Each node expires blocks independently.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hafleet_dataplane::{Freshness, ListsCache, StartupWait};
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
@@ -11,6 +12,9 @@ use tokio::time::Instant;
 
 /// The loop also runs periodically, to revert external changes to the map in which HAProxy holds the blocks.
 pub const SCHEDULE: Schedule = Schedule::every_ms(10_000).backoff_ms(200, 10_000);
+
+/// How often the loop checks whether a reload has finished.
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state of the blocklist in the local HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,6 +102,12 @@ impl Reconcile for BlocklistController {
         let next_expiry_ms = active.next_expiry();
         self.next_expiry = next_expiry_ms.and_then(|ms| stored.clock.instant_at(ms));
         let result = self.blocker.block(&active).await;
+        let is_new = self.status.borrow().applied != stored.revision;
+        if is_new && result.is_ok() && self.blocker.has_successor(self.haproxy_process) {
+            let until = Instant::now() + RELOAD_POLL_INTERVAL;
+            let reason = "waiting for the new HAProxy process";
+            return Outcome::Deferred { until, reason };
+        }
         let problem = result.as_ref().err().map(|error| with_causes(error));
         self.status.send_modify(|status| {
             if problem.is_none() {

@@ -117,6 +117,12 @@ impl Blocker {
         active.borrow().as_ref().map(|current| current.process)
     }
 
+    /// Returns whether a reload is replacing `process`, or has replaced it. The successor may have loaded the map files
+    /// before they changed, and may accept connections before it becomes the active process.
+    pub fn has_successor(&self, process: Option<ProcessId>) -> bool {
+        self.inspector.is_handing_over() || self.process() != process
+    }
+
     /// Waits until a process other than `last_seen` is active.
     pub async fn wait_for_new_process(&self, last_seen: Option<ProcessId>) {
         let mut active = self.inspector.watch_active();
