@@ -252,6 +252,15 @@ fn healthy_during_outage(record: &Record) -> Option<String> {
     healthy.find_map(|status| {
         // The last slice follows the status, so that the outage was not over yet.
         let start = status.at.checked_sub(SLICE * (OUTAGE_SLICES - 1))?;
+        // No node has seen the requests that failed in a blackout.
+        let overlaps_blackout = record.spans.iter().any(|span| {
+            matches!(span.kind, SpanKind::Excuse(Exception::Blackout, _))
+                && span.start < status.at
+                && span.end > start
+        });
+        if overlaps_blackout {
+            return None;
+        }
         let service = services
             .iter()
             .find(|service| has_outage(record, service, start))?;
@@ -359,6 +368,23 @@ mod tests {
             .iter()
             .map(|violation| violation.guarantee)
             .collect()
+    }
+
+    #[test]
+    fn outage_must_be_reported_30_seconds_after_a_blackout() {
+        let spans = [
+            (
+                SpanKind::Excuse(Exception::Blackout, Scope::Node(1)),
+                10..50,
+            ),
+            (
+                SpanKind::Excuse(Exception::HarmfulChange, Scope::Service("shop")),
+                10..100,
+            ),
+        ];
+        let healthy_at = |second| violated(&with_status(record(10..100, &spans), second, &[]));
+        assert_eq!(healthy_at(60), []);
+        assert_eq!(healthy_at(82), [Truth]);
     }
 
     #[test]
