@@ -407,22 +407,32 @@ pub(crate) fn combine_analyses(
     revision: Revision,
     is_exempt: impl Fn(&[String]) -> bool,
 ) -> Assessment {
+    let silent = view
+        .members
+        .iter()
+        .filter(|member| !member.liveness.is_live());
+    let mut silent = silent.map(|member| &*member.report);
+    // The alarms of a finished analysis still count. After a partition, they can arrive before their node is live again.
+    let has_alarms = |report: &&NodeReport| {
+        report.analysis_for(revision).is_some_and(|analysis| {
+            analysis.covers(revision)
+                && analysis.conclusion.is_some()
+                && !analysis.alarms.is_empty()
+        })
+    };
     let live = balancers(view).filter(|report| report.supports(Capability::TrafficAnalysis));
-    let live: Vec<_> = live
+    let analyses: Vec<_> = live
+        .chain(silent.clone().filter(has_alarms))
         .map(|report| (&report.id, report.analysis_for(revision)))
         .collect();
-    let assessment = combine(revision, &live, is_exempt);
+    let assessment = combine(revision, &analyses, is_exempt);
     let verdict = match &assessment {
         Assessment::Done(conclusion) if conclusion.verdict != Verdict::Failed => conclusion.verdict,
         _ => return assessment,
     };
     // HAProxy keeps serving without its agent, so wait for a silent node that has clients and has not finished its
     // analysis. A pass on other nodes makes up for it, except for a floating IP, whose clients may use other services.
-    let silent = view
-        .members
-        .iter()
-        .filter(|member| !member.liveness.is_live());
-    let unfinished = silent.map(|member| &member.report).find(|report| {
+    let unfinished = silent.find(|report| {
         let analysis = report.analysis_for(revision);
         match analysis.filter(|analysis| analysis.covers(revision)) {
             Some(analysis) if analysis.conclusion.is_some() => false,
@@ -526,10 +536,70 @@ fn changed_sources(
 #[cfg(test)]
 mod tests {
     use hafleet_cluster::machines::blank_report;
+    use hafleet_cluster::{LeadershipStatus, Liveness, Member, Role};
     use hafleet_model::Term;
-    use hafleet_model::report::{ChangeReport, NodeCondition};
+    use hafleet_model::report::{ChangeReport, NodeCondition, TrafficAlarm};
 
     use super::*;
+
+    /// Returns a member that has finished its analysis of `revision` with `alarms`.
+    fn member(
+        id: &str,
+        liveness: Liveness,
+        revision: Revision,
+        alarms: Vec<TrafficAlarm>,
+    ) -> Member {
+        let mut report = blank_report(id.parse().unwrap(), 1, ([192, 0, 2, 1], 7440).into());
+        report.capabilities.insert(Capability::TrafficAnalysis);
+        report.analysis = Some(ChangeReport {
+            revision,
+            previous: None,
+            load: 1,
+            conclusion: Some(Conclusion::inconclusive("finished".to_owned())),
+            alarms,
+        });
+        Member {
+            report: Arc::new(report),
+            liveness,
+            last_seen_ms: 0,
+            is_self: false,
+            link: None,
+            conflict_digests: BTreeMap::new(),
+            is_counted: true,
+        }
+    }
+
+    #[test]
+    fn alarm_of_a_silent_node_fails_the_change() {
+        let revision = Revision::new(Term(1), 2);
+        let outage = TrafficAlarm {
+            names: vec!["web".to_owned()],
+            description: "all requests failed".to_owned(),
+            is_attributable: true,
+            is_outage: true,
+        };
+        let reason = "partitioned".to_owned();
+        let view = View {
+            members: vec![
+                member("lb1", Liveness::Live, revision, Vec::new()),
+                member("lb2", Liveness::Dead { reason }, revision, vec![outage]),
+            ],
+            unreached_seeds: Vec::new(),
+            seed_shortfall: None,
+            founding_seeds: Vec::new(),
+            leadership: LeadershipStatus {
+                role: Role::Leader(Term(1)),
+                leader: None,
+                term: Term(1),
+            },
+        };
+        let verdict = |is_exempt| match combine_analyses(&view, revision, |_| is_exempt) {
+            Assessment::Done(conclusion) => conclusion.verdict,
+            Assessment::Pending(reason) => panic!("{reason}"),
+        };
+        assert_eq!(verdict(false), Verdict::Failed);
+        assert_eq!(verdict(true), Verdict::Inconclusive);
+    }
 
     #[test]
     fn analysis_stalls_if_overdue_or_without_access_to_haproxy() {
