@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hafleet_changes::NodeStatistics;
-use hafleet_cluster::{Liveness, View};
+use hafleet_cluster::{Liveness, Member, View};
 use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
@@ -78,6 +78,11 @@ fn outages(report: &NodeReport) -> Outages {
     (names.collect(), degraded.omitted_count)
 }
 
+fn serving_peers(view: &View) -> impl Iterator<Item = &Member> {
+    view.live_peers()
+        .filter(|peer| peer.report.data_plane.health == DataPlaneHealth::Up)
+}
+
 impl ReachMonitor {
     pub(crate) fn new(
         fleet: Fleet,
@@ -133,6 +138,7 @@ impl ReachMonitor {
         let circumstances = Circumstances {
             is_up_to_date: self.is_up_to_date(view, report) && !survey.has_doubtful_server(),
             has_substitute: self.fleet.substitutes_for(&report.id) == Substitutes::Available,
+            has_serving_peer: serving_peers(view).next().is_some(),
         };
         let now = Instant::now();
         self.verdict.observe(&finding, circumstances, now);
@@ -176,10 +182,7 @@ impl ReachMonitor {
     /// Returns the server rows of the few peers that are most likely to do better, and whether that evidence is
     /// complete. The evidence is incomplete if a query fails, or if other load balancers exist but none is up.
     async fn peer_servers(&self, view: &View) -> (Vec<(NodeId, Statistics)>, bool) {
-        let peers = view
-            .live_peers()
-            .filter(|peer| peer.report.data_plane.health == DataPlaneHealth::Up);
-        let mut peers: Vec<_> = peers.collect();
+        let mut peers: Vec<_> = serving_peers(view).collect();
         // Among equal peers, each node asks those that follow it, so that a fleet-wide outage overloads no node.
         peers.sort_by_cached_key(|peer| {
             let (down, omitted) = outages(&peer.report);

@@ -24,6 +24,8 @@ pub(super) struct Circumstances {
     pub(super) is_up_to_date: bool,
     /// Whether another node can take this node's clients.
     pub(super) has_substitute: bool,
+    /// Whether a live peer reports that its HAProxy is up.
+    pub(super) has_serving_peer: bool,
 }
 
 #[derive(Debug)]
@@ -97,6 +99,10 @@ impl Verdict {
         if is_in_service {
             self.reach = match finding {
                 Finding::Failing | Finding::Worse(_) => ServerReach::Suspect,
+                // The peer that has not responded may have the servers that this node lacks.
+                Finding::Unknown {
+                    has_working_backend: false,
+                } if fleet.has_serving_peer => ServerReach::Suspect,
                 _ => ServerReach::Adequate,
             };
         }
@@ -110,6 +116,7 @@ mod tests {
     const NORMAL: Circumstances = Circumstances {
         is_up_to_date: true,
         has_substitute: true,
+        has_serving_peer: true,
     };
 
     /// Observes one finding per second, and returns the verdict after each: `+` adequate, `~` suspect, `-` lacking or
@@ -150,11 +157,21 @@ mod tests {
         let run = |findings| verdicts(ServerReach::Adequate, NORMAL, findings);
         assert_eq!(run("XXXX"), "~~~-");
         assert_eq!(run("fffffX"), "~~~~~-");
-        assert_eq!(run("XXXaXXXnXXXw"), "~~~+".repeat(3));
+        assert_eq!(run("XXXaXXXnXXXw"), "~~~+~~~~~~~+");
         // Frequent reloads do not hide the loss.
         assert_eq!(run("Xu.X"), "~++-");
         // A restarted HAProxy gets no clients before it has been compared.
         assert_eq!(run("wdwdXXXX"), "+~+~~~~-");
+    }
+
+    #[test]
+    fn node_without_servers_gets_no_clients_from_a_peer_that_does_not_respond() {
+        assert_eq!(verdicts(ServerReach::Adequate, NORMAL, "nnnnna"), "~~~~~+");
+        let last_node = Circumstances {
+            has_serving_peer: false,
+            ..NORMAL
+        };
+        assert_eq!(verdicts(ServerReach::Suspect, last_node, "n"), "+");
     }
 
     #[test]
