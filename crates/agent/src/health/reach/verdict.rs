@@ -10,6 +10,8 @@ use super::survey::Finding;
 /// How long a peer must do better before the node leaves service. Nodes check a server at different moments, so they
 /// can disagree about a server that all of them see alike. With default health checks, they do so for less than this.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
+/// How long a suspicion outlasts its last finding while servers await their checks, as they do after a reload.
+const SUSPICION_TIME: Duration = Duration::from_secs(5);
 /// How long no peer must do better before the node returns to service.
 const STABLE_PERIOD: Duration = Duration::from_secs(20);
 /// How long an agent that has just started may need to learn of its peers. Until then, it may merely seem to be alone.
@@ -36,6 +38,8 @@ pub(super) struct Verdict {
     worse_since: Option<Instant>,
     /// Since when no peer has done better in any finding.
     stable_since: Option<Instant>,
+    /// The time of the last conclusive finding, if it was that a peer may do better.
+    suspected_at: Option<Instant>,
 }
 
 impl Verdict {
@@ -45,6 +49,7 @@ impl Verdict {
             first_finding_at: None,
             worse_since: None,
             stable_since: None,
+            suspected_at: None,
         }
     }
 
@@ -70,6 +75,15 @@ impl Verdict {
             Finding::Working | Finding::Alike | Finding::Unknown { .. } => {
                 (None, continued(self.stable_since))
             }
+        };
+        self.suspected_at = match finding {
+            Finding::Failing | Finding::Worse(_) => Some(now),
+            // The peer that has not responded may have the servers that this node lacks.
+            Finding::Unknown {
+                has_working_backend: false,
+            } if fleet.has_serving_peer => Some(now),
+            Finding::Unsettled => self.suspected_at.filter(|at| now < *at + SUSPICION_TIME),
+            Finding::Working | Finding::Alike | Finding::Unknown { .. } => None,
         };
         self.first_finding_at = continued(self.first_finding_at);
         let has_lasted =
@@ -97,13 +111,9 @@ impl Verdict {
             }
         };
         if is_in_service {
-            self.reach = match finding {
-                Finding::Failing | Finding::Worse(_) => ServerReach::Suspect,
-                // The peer that has not responded may have the servers that this node lacks.
-                Finding::Unknown {
-                    has_working_backend: false,
-                } if fleet.has_serving_peer => ServerReach::Suspect,
-                _ => ServerReach::Adequate,
+            self.reach = match self.suspected_at {
+                Some(_) => ServerReach::Suspect,
+                None => ServerReach::Adequate,
             };
         }
     }
@@ -159,7 +169,8 @@ mod tests {
         assert_eq!(run("fffffX"), "~~~~~-");
         assert_eq!(run("XXXaXXXnXXXw"), "~~~+~~~~~~~+");
         // Frequent reloads do not hide the loss.
-        assert_eq!(run("Xu.X"), "~++-");
+        assert_eq!(run("Xu.X"), "~~~-");
+        assert_eq!(run("Xuuuuu"), "~~~~~+");
         // A restarted HAProxy gets no clients before it has been compared.
         assert_eq!(run("wdwdXXXX"), "+~+~~~~-");
     }
