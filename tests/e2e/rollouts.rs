@@ -216,12 +216,14 @@ fn partitioned_canary_reverts_at_the_deadline() {
 #[test]
 #[ignore = "needs root"]
 fn apply_without_canary_ends_the_rollout_permanently() {
-    let (fleet, canary, _) = start_fleet();
-    let canary_id = fleet.node(canary).id().to_owned();
+    let fleet = Fleet::builder().start();
     let first = fleet.spec("first");
     let second = fleet.spec("second");
+    fleet.apply_and_wait(1, &first);
+    let canary = fleet.wait_follower();
+    let canary_id = fleet.node(canary).id().to_owned();
 
-    // `--canary` selects a node other than the leader.
+    // `--canary` selects a node other than the leader. Traffic takes precedence, so no request may be sent before this.
     let applied = fleet.client().apply(&second, &["--canary"]);
     let applied = applied.expect_code(0);
     let node = rollout_status(&fleet).rollout.unwrap_or_default().nodes[0].clone();
