@@ -1,6 +1,6 @@
-//! Starts a child process that may ask to be killed when the agent dies.
+//! Spawns a child process from a thread that outlives it.
 //!
-//! Linux sends that signal when the *thread* that started the child exits (prctl(2), `PR_SET_PDEATHSIG`). Any thread of
+//! A dry run sets `PR_SET_PDEATHSIG` (prctl(2)), which kills it when the *thread* that spawned it exits. Any thread of
 //! the runtime can become idle and exit, so each child occupies a thread for as long as it is needed.
 
 use std::convert::Infallible;

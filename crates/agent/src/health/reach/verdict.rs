@@ -78,7 +78,7 @@ impl Verdict {
         };
         self.suspected_at = match finding {
             Finding::Failing | Finding::Worse(_) => Some(now),
-            // The peer that has not responded may have the servers that this node lacks.
+            // No backend works here, and the unresponsive peer may still reach the servers.
             Finding::Unknown {
                 has_working_backend: false,
             } if fleet.has_serving_peer => Some(now),
