@@ -24,7 +24,24 @@ use crate::state_file;
 /// The length of a map directory's name, which is the start of the digest in hex.
 const DIR_NAME_LENGTH: usize = 16;
 
-const BLOCKLIST_MAPS: [&str; 2] = [BLOCKLIST_MAP, USER_AGENT_MAP];
+pub(crate) const BLOCKLIST_MAPS: [&str; 2] = [BLOCKLIST_MAP, USER_AGENT_MAP];
+
+/// The newest text of a blocklist map.
+#[derive(Debug, Default)]
+pub(crate) struct BlocklistFile {
+    text: String,
+    /// Whether every copy on disk has `text`.
+    is_saved: bool,
+}
+
+impl BlocklistFile {
+    fn unsaved(text: String) -> Self {
+        Self {
+            text,
+            is_saved: false,
+        }
+    }
+}
 
 impl Files {
     /// Returns the parent of all per-configuration map directories.
@@ -93,8 +110,8 @@ impl Files {
         // other copies and leave these outdated.
         let cached = self.blocklist.lock();
         BLOCKLIST_MAPS.into_iter().try_for_each(|name| {
-            let text = match cached.get(name) {
-                Some(text) => text.clone(),
+            let text = match cached.get(name).filter(|file| file.is_saved) {
+                Some(file) => file.text.clone(),
                 None => files::read(&self.dir().join(name))?.unwrap_or_default(),
             };
             write_unsynced_if_changed(unsynced, dir.join(name), &text)
@@ -104,17 +121,44 @@ impl Files {
     /// Writes `text` to every copy of the blocklist map `name`, so that all future processes load it.
     pub(crate) fn write_blocklist(&self, name: &'static str, text: &str) -> Result<(), FileError> {
         let mut cached = self.blocklist.lock();
-        if cached.get(name).is_some_and(|cached| cached == text) {
+        let file = cached.entry(name).or_default();
+        if file.text != text {
+            *file = BlocklistFile::unsaved(text.to_owned());
+        }
+        self.save_blocklist(name, file)
+    }
+
+    /// Returns whether this agent knows the newest text of the blocklist map `name`.
+    pub(crate) fn knows_blocklist(&self, name: &str) -> bool {
+        self.blocklist.lock().contains_key(name)
+    }
+
+    /// Records `text` for [`Self::flush_blocklist`], unless this agent already knows the map `name`.
+    pub(crate) fn adopt_blocklist(&self, name: &'static str, text: String) {
+        let mut cached = self.blocklist.lock();
+        cached.entry(name).or_insert(BlocklistFile::unsaved(text));
+    }
+
+    /// Writes the blocklist maps that are not saved yet.
+    pub(crate) fn flush_blocklist(&self) -> Result<(), FileError> {
+        let mut cached = self.blocklist.lock();
+        cached
+            .iter_mut()
+            .try_for_each(|(name, file)| self.save_blocklist(name, file))
+    }
+
+    fn save_blocklist(&self, name: &str, file: &mut BlocklistFile) -> Result<(), FileError> {
+        if file.is_saved {
             return Ok(());
         }
-        replace_if_changed(&self.dir().join(name), text)?;
+        replace_if_changed(&self.dir().join(name), &file.text)?;
         let root = self.maps_root();
         let entries = fs::read_dir(&root).into_iter().flatten().flatten();
         let dirs = entries.map(|entry| entry.path()).chain([root]);
         for path in dirs.map(|dir| dir.join(name)).filter(|path| path.exists()) {
-            replace_if_changed(&path, text)?;
+            replace_if_changed(&path, &file.text)?;
         }
-        cached.insert(name, text.to_owned());
+        file.is_saved = true;
         Ok(())
     }
 

@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
+use crate::aux_files::BlocklistFile;
+
 /// The maximum length of a runtime socket path, in bytes.
 ///
 /// A UNIX socket address holds 107 bytes and a NUL. HAProxy first binds to the path with a `.PID.tmp` suffix, and then
@@ -65,8 +67,8 @@ pub(crate) struct Files {
     config: PathBuf,
     /// Whether the configuration file belongs to a service. Other programs may read such a file.
     is_service_config: bool,
-    /// The text of each blocklist map that this agent has written, by file name.
-    pub(crate) blocklist: Mutex<BTreeMap<&'static str, String>>,
+    /// Each blocklist map that this agent has tried to write, by file name.
+    pub(crate) blocklist: Mutex<BTreeMap<&'static str, BlocklistFile>>,
     _lock: File,
 }
 

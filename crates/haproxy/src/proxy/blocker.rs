@@ -12,6 +12,7 @@ use hafleet_model::blocks::UserAgentText;
 use hafleet_model::spec::Network;
 
 use super::Inspector;
+use crate::aux_files::BLOCKLIST_MAPS;
 use crate::files::FileError;
 use crate::patterns::{PatternEdit, PatternType, PatternUsage};
 use crate::process::ProcessId;
@@ -166,9 +167,7 @@ impl Blocker {
             return Ok(());
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let maps_root = self.inspector.files().maps_root();
-        let listed = socket.maps().await?;
-        let Some(map) = socket.find_map(&listed, &maps_root, name).await? else {
+        let Some((map, actual)) = self.read_map(&socket, name).await? else {
             // The configuration does not use the blocklist. That is an error only if there is something to block.
             return match desired.is_empty() {
                 true => Ok(()),
@@ -176,10 +175,6 @@ impl Blocker {
                 false => Err(BlockError::NoUserAgentRule),
             };
         };
-        let entries = socket.map(map.clone()).await?.into_iter();
-        let actual: String = entries
-            .map(|(key, value)| format!("{key} {value}\n"))
-            .collect();
         let usage = PatternUsage {
             has_values: true,
             keys: if has_networks {
@@ -190,11 +185,47 @@ impl Blocker {
             ..PatternUsage::default()
         };
         if let Some(edit) = PatternEdit::between(&actual, &desired.into(), usage) {
-            socket
-                .edit_patterns(&PatternRef::for_map(&map), &edit)
-                .await?;
+            socket.edit_patterns(&map, &edit).await?;
         }
         Ok(())
+    }
+
+    /// Returns the map `name` and its text, or `None` if the process does not use that map.
+    async fn read_map(
+        &self,
+        socket: &RuntimeSocket,
+        name: &str,
+    ) -> Result<Option<(PatternRef, String)>, RuntimeError> {
+        let maps_root = self.inspector.files().maps_root();
+        let listed = socket.maps().await?;
+        let Some(map) = socket.find_map(&listed, &maps_root, name).await? else {
+            return Ok(None);
+        };
+        let entries = socket.map(map.clone()).await?.into_iter();
+        let lines = entries.map(|(key, value)| format!("{key} {value}\n"));
+        Ok(Some((PatternRef::for_map(&map), lines.collect())))
+    }
+
+    /// Saves the current blocks for a process that is about to start. The map files can lack some after a disk failure.
+    /// If the agent has restarted since, only the active process has those blocks.
+    pub(super) async fn save(&self) -> Result<(), FileError> {
+        let files = self.inspector.files();
+        for name in BLOCKLIST_MAPS {
+            if !files.knows_blocklist(name)
+                && let Some(active) = self.inspector.live_process()
+            {
+                match self
+                    .read_map(&RuntimeSocket::new(active.socket), name)
+                    .await
+                {
+                    Ok(Some((_, text))) => files.adopt_blocklist(name, text),
+                    Ok(None) => {}
+                    // A process that does not respond must still be replaced.
+                    Err(_) => break,
+                }
+            }
+        }
+        files.flush_blocklist()
     }
 
     /// Returns the rejection counts and the time at which counting started. If HAProxy does not respond, the last known

@@ -130,8 +130,10 @@ impl Proxy {
         next: NextProcess<'_>,
     ) -> Result<Option<String>, ApplyError> {
         let old = self.inspector.live_process();
+        let blocker = Blocker::new(self.inspector());
+        blocker.save().await?;
         // The old process's blocklist counters disappear with it. Read them now, which adds them to the agent's totals.
-        Blocker::new(self.inspector()).counts().await;
+        blocker.counts().await;
         let handover = self.inspector.begin_handover();
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await

@@ -134,6 +134,8 @@ impl Proxy {
             return Ok(None);
         };
         self.restarts.record_attempt(started_at);
+        // A restart must not need a writable disk. Blocks that remain unsaved are applied after the start.
+        let _ = self.inspector.files().flush_blocklist();
         let restored = match self.inspector.settings().process.is_service() {
             true => self.start_through_service(&last).await?,
             false => self.start_directly(&last).await?,

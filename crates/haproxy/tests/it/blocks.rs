@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use hafleet_haproxy::render::BLOCKLIST_MAP;
 use hafleet_haproxy::{BlockError, Blocker};
 use hafleet_model::Blocklist;
 use hafleet_model::blocks::Block;
@@ -137,6 +138,51 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert!(started.unwrap().success());
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_ne!(first.pid, reloaded.pid);
+    });
+}
+
+#[test]
+fn new_process_starts_with_the_blocks_that_could_not_be_saved() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let server = spawn_app("a").await;
+        apply(&mut proxy, &spec(server, "5s"), 1).await;
+        let block_without_saving = async |blocker: Blocker, client| {
+            let file = home.path().join(BLOCKLIST_MAP);
+            let _ = std::fs::remove_file(&file);
+            std::fs::create_dir(&file).unwrap();
+            let result = blocker.block(&networks(&[client])).await;
+            assert!(matches!(result, Err(BlockError::File(_))), "{result:?}");
+            std::fs::remove_dir(&file).unwrap();
+        };
+        let statuses = async || {
+            [
+                status_from(BLOCKED_CLIENT, 8080).await,
+                status_from(OTHER_CLIENT, 8080).await,
+            ]
+        };
+
+        block_without_saving(Blocker::new(proxy.inspector()), BLOCKED_CLIENT).await;
+        let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
+        let after_reload = statuses().await;
+
+        block_without_saving(Blocker::new(proxy.inspector()), OTHER_CLIENT).await;
+        kill(reloaded.pid, Signal::KILL);
+        wait_until("HAProxy is restarted", async || {
+            proxy.restore_last().await.unwrap().is_some()
+        })
+        .await;
+        let after_crash = statuses().await;
+
+        block_without_saving(Blocker::new(proxy.inspector()), BLOCKED_CLIENT).await;
+        drop(proxy);
+        apply(&mut home.open().await, &spec(server, "7s"), 3).await;
+        let after_agent_restart = statuses().await;
+
+        assert_eq!(
+            [after_reload, after_crash, after_agent_restart],
+            [[403, 200], [200, 403], [403, 200]]
+        );
     });
 }
 
