@@ -257,7 +257,6 @@ impl DataPlaneLoop {
             }
         }
 
-        // The blocklist has its own loop, but a reload would load the saved blocks.
         self.freshness = Freshness::of(&self.composer.renderer().fleet, &DocumentKind::ALL);
         // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
         self.secrets.mark_unchanged();

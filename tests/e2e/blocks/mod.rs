@@ -524,15 +524,18 @@ fn unsaved_block_survives_a_restart_of_the_agent() {
 
     fleet.kill_agent(follower);
     disk::repair(&node.settings().data_dir());
-    // The partition keeps the agent from fetching the blocklist immediately.
+    // The partition keeps the agent from fetching the blocklist.
     fleet.partition(follower);
-    // The agent waits 4 s for a leader, so a later response proves nothing.
-    let wait_ends_at = Instant::now() + Duration::from_secs(4);
     node.start_agent();
-    repeat_for(Instant::now(), Duration::from_secs(3), || {
-        let response = send_request(&attacker, node.traffic_address());
-        let is_blocked = response == Err(RequestError::Status(403));
-        assert!(is_blocked || Instant::now() >= wait_ends_at, "{response:?}");
+    // This outlasts the agent's wait for a leader.
+    repeat_for(Instant::now(), Duration::from_secs(7), || {
+        assert_blocked(&fleet, &attacker, &[follower]);
+    });
+
+    client.run(&["block", "remove", ATTACKER]).expect_code(0);
+    fleet.heal(follower);
+    wait_until("the follower lifts the block", FLEET_TIMEOUT, || {
+        send_request(&attacker, node.traffic_address()).is_ok()
     });
 }
 

@@ -53,6 +53,8 @@ pub struct BlocklistController {
     haproxy_process: Option<ProcessId>,
     next_expiry: Option<Instant>,
     startup_wait: StartupWait,
+    /// The stored revision when the agent started. HAProxy may enforce a newer one that the node could not save.
+    initial_revision: Option<Revision>,
 }
 
 impl BlocklistController {
@@ -66,6 +68,7 @@ impl BlocklistController {
             haproxy_process: None,
             next_expiry: None,
             startup_wait: StartupWait::default(),
+            initial_revision: blocklist.fleet.blocks.newest().revision,
         })
     }
 }
@@ -84,6 +87,9 @@ impl Reconcile for BlocklistController {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.document.mark_unchanged();
         self.haproxy_process = self.blocker.process();
+        // An expiry in the past would wake the loop continuously if this round ends early.
+        self.next_expiry = None;
+        let has_quorum = self.fleet.view().has_quorum();
         let freshness = Freshness::of(&self.fleet, &[DocumentKind::Blocks]);
         if let Some(until) = self.startup_wait.next_check(freshness, Instant::now())
             && self.haproxy_process.is_some()
@@ -97,6 +103,16 @@ impl Reconcile for BlocklistController {
             || self.fleet.specs.document().is_none() || self.fleet.is_behind(DocumentKind::Blocks);
         if stored.revision.is_none() && self.haproxy_process.is_some() && may_arrive() {
             return Outcome::Idle("the blocklist has not arrived yet");
+        }
+        let is_confirmed = (has_quorum && matches!(freshness, Freshness::Current))
+            || stored.revision != self.initial_revision
+            || self.status.borrow().applied.is_some();
+        if !is_confirmed {
+            match self.blocker.has_blocks_beyond(&stored.value).await {
+                Ok(false) => {}
+                Ok(true) => return Outcome::Idle("HAProxy has newer blocks than the store"),
+                Err(error) => return Outcome::Failed(with_causes(&error)),
+            }
         }
         let active = stored.unexpired();
         let next_expiry_ms = active.next_expiry();

@@ -4,7 +4,7 @@
 //! The blocklist is two HAProxy maps, for CIDRs and for user agents, which the configuration's deny rules look up. A
 //! change updates a map in the running process first. It then updates the map file, which later processes load.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::SystemTime;
 
 use hafleet_model::Blocklist;
@@ -204,6 +204,23 @@ impl Blocker {
         let entries = socket.map(map.clone()).await?.into_iter();
         let lines = entries.map(|(key, value)| format!("{key} {value}\n"));
         Ok(Some((PatternRef::for_map(&map), lines.collect())))
+    }
+
+    /// Returns whether the active process enforces a block that `blocks` does not list.
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn has_blocks_beyond(&self, blocks: &Blocklist) -> Result<bool, RuntimeError> {
+        for (name, text) in blocklist_maps(blocks) {
+            let read = |socket: RuntimeSocket| async move { self.read_map(&socket, name).await };
+            if let Some((_, actual)) = self.inspector.query_active(read).await?.flatten() {
+                let listed: HashSet<&str> = text.lines().collect();
+                if actual.lines().any(|line| !listed.contains(line)) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Saves the current blocks for a process that is about to start. The map files can lack some after a disk failure.
