@@ -128,9 +128,9 @@ impl Files {
         self.save_blocklist(name, file)
     }
 
-    /// Returns whether this agent knows the newest text of the blocklist map `name`.
-    pub(crate) fn knows_blocklist(&self, name: &str) -> bool {
-        self.blocklist.lock().contains_key(name)
+    /// Returns the newest text of the blocklist map `name`, if this agent has written or adopted one.
+    pub(crate) fn known_blocklist(&self, name: &str) -> Option<String> {
+        Some(self.blocklist.lock().get(name)?.text.clone())
     }
 
     /// Records `text` for [`Self::flush_blocklist`], unless this agent already knows the map `name`.

@@ -531,6 +531,11 @@ fn unsaved_block_survives_a_restart_of_the_agent() {
     repeat_for(Instant::now(), Duration::from_secs(7), || {
         assert_blocked(&fleet, &attacker, &[follower]);
     });
+    node.wait_single_haproxy().kill();
+    wait_until("the agent restarts HAProxy", FLEET_TIMEOUT, || {
+        fleet.http_get(follower).is_ok()
+    });
+    assert_blocked(&fleet, &attacker, &[follower]);
 
     client.run(&["block", "remove", ATTACKER]).expect_code(0);
     fleet.heal(follower);

@@ -206,29 +206,24 @@ impl Blocker {
         Ok(Some((PatternRef::for_map(&map), lines.collect())))
     }
 
-    /// Returns whether the active process enforces a block that `blocks` does not list.
-    ///
-    /// # Errors
-    /// Fails if HAProxy is running but does not respond.
-    pub async fn has_blocks_beyond(&self, blocks: &Blocklist) -> Result<bool, RuntimeError> {
-        for (name, text) in blocklist_maps(blocks) {
-            let read = |socket: RuntimeSocket| async move { self.read_map(&socket, name).await };
-            if let Some((_, actual)) = self.inspector.query_active(read).await?.flatten() {
-                let listed: HashSet<&str> = text.lines().collect();
-                if actual.lines().any(|line| !listed.contains(line)) {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
+    /// Returns whether HAProxy has a block that `stored` does not list. Either way, future processes will start with
+    /// HAProxy's current blocks until [`Self::block`] replaces them.
+    pub async fn has_blocks_beyond(&self, stored: &Blocklist) -> bool {
+        // The next start of a process repeats a failed write.
+        let _ = self.save().await;
+        blocklist_maps(stored).iter().any(|(name, text)| {
+            let listed: HashSet<&str> = text.lines().collect();
+            let current = self.inspector.files().known_blocklist(name);
+            current.is_some_and(|current| current.lines().any(|line| !listed.contains(line)))
+        })
     }
 
-    /// Saves the current blocks for a process that is about to start. The map files can lack some after a disk failure.
-    /// If the agent has restarted since, only the active process has those blocks.
+    /// Saves the current blocks for future processes. The map files can lack some after a disk failure. If the agent
+    /// has restarted since, only the active process has those blocks.
     pub(super) async fn save(&self) -> Result<(), FileError> {
         let files = self.inspector.files();
         for name in BLOCKLIST_MAPS {
-            if !files.knows_blocklist(name)
+            if files.known_blocklist(name).is_none()
                 && let Some(active) = self.inspector.live_process()
             {
                 match self
