@@ -53,6 +53,8 @@ impl ServerState {
             Self::Up | Self::GoingDown | Self::Down | Self::GoingUp if row.is_untested() => {
                 Self::Untested
             }
+            // A down server that is marked up, as after an address change, has not passed a check yet.
+            Self::Up if has_failed_last_check(row) => Self::GoingDown,
             state => state,
         }
     }
@@ -119,6 +121,16 @@ impl ServerState {
     }
 }
 
+fn has_failed_last_check(row: Row<'_>) -> bool {
+    const FAILURES: [&str; 10] = [
+        "SOCKERR", "L4TOUT", "L4CON", "L6TOUT", "L6RSP", "L7TOUT", "L7RSP", "L7STS", "PROCERR",
+        "PROCTOUT",
+    ];
+    // HAProxy prefixes the result with `* ` while the next check is running.
+    row.field("check_status")
+        .is_some_and(|result| FAILURES.contains(&result.trim_start_matches("* ")))
+}
+
 impl fmt::Display for ServerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
@@ -132,8 +144,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn server_is_untested_until_its_first_check() {
-        use ServerState::{Down, Draining, Maintenance, Untested, Up};
+    fn server_is_up_only_once_it_has_passed_a_check() {
+        use ServerState::{Down, Draining, GoingDown, Maintenance, Untested, Up};
         let state = |status: &str, check: &str| {
             let stats = format!(
                 "# pxname,svname,status,weight,check_status,type,\napp,s1,{status},1,{check},2,\n"
@@ -144,6 +156,7 @@ mod tests {
         assert_eq!(state("UP", "L7OK"), Up);
         assert_eq!(state("UP", "* L7OK"), Up);
         assert_eq!(state("UP", "INI"), Untested);
+        assert_eq!(state("UP", "* L4TOUT"), GoingDown);
         assert_eq!(state("DOWN", "* INI"), Untested);
         assert_eq!(state("DOWN", "L4CON"), Down);
         assert_eq!(state("MAINT", "INI"), Maintenance);

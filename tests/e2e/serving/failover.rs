@@ -19,6 +19,7 @@ use super::{
     wait_cannot_serve, wait_readiness, wait_result,
 };
 use crate::EXIT_FAILED;
+use crate::vips::check_failover_order;
 
 /// Long enough for the health checks, and then the fleet, to react to a fault.
 const REACTION_TIME: Duration = Duration::from_secs(10);
@@ -330,6 +331,33 @@ fn canary_that_cannot_serve_fails_its_rollout() {
     fixture.wait_settled();
 }
 
+/// A down server is marked up when its address changes. That is no evidence that the node can reach it.
+#[test]
+#[ignore = "needs root"]
+fn new_server_address_gives_no_vip_to_a_node_without_a_route() {
+    let spec = checked_spec("first", "{type: tcp, interval: 3s, rise: 1, fall: 2}");
+    let (fixture, _servers) = ServingFleet::start(&spec, 1, enable_http);
+    let fleet = fixture.fleet();
+    let holder = fixture.holder();
+    let standbys = fleet.all_except(&[holder]);
+    for number in &standbys {
+        fleet.break_route(*number, SERVER_NETWORK, RouteLoss::Silent);
+    }
+    wait_cannot_serve(fleet, &standbys);
+    node_command(fleet, "drain", holder, &[]).expect_code(0);
+
+    let [first, second] = SERVERS.map(|server| server.ip().to_string());
+    let moves = fixture.moves_during(|| {
+        let load = start_load(fleet);
+        for spec in [spec.replace(&first, &second), spec.replace(&second, &first)] {
+            fixture.apply(&spec);
+            pause(REACTION_TIME);
+        }
+        load.stop_expecting_no_errors();
+    });
+    assert_eq!(moves.vips, 0);
+}
+
 /// The standbys race for a released VIP, so one round rarely shows a wrong order.
 #[test]
 #[ignore = "needs root"]
@@ -339,6 +367,11 @@ fn drain_moves_its_vip_once_and_no_other_vip() {
         ServingFleet::start(&checked_spec("first", FAST_CHECK), 2, enable_http);
     let fleet = fixture.fleet();
     for round in 0..ROUNDS {
+        for vip in fixture.vips {
+            wait_for("all nodes are ranked", FLEET_TIMEOUT, || {
+                check_failover_order(fleet, (*vip).into(), &fleet.node_numbers())
+            });
+        }
         let vips = [fixture.vips[round % 2], fixture.vips[(round + 1) % 2]];
         let acquisitions = || vips.map(|vip| fixture.address_log.acquisitions(vip));
         let [moved, other] = acquisitions();
