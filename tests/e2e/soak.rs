@@ -127,3 +127,28 @@ fn node_that_runs_out_of_descriptors_keeps_its_vip() {
     let report = run_episode(&plan, None);
     assert!(report.violations.is_empty(), "{report}");
 }
+
+/// The holder's fault is an obstacle, so an exception would cover any failure on a standby.
+#[test]
+#[ignore = "needs root"]
+fn node_that_lacks_servers_takes_no_vip_from_an_unresponsive_agent() {
+    let event = |start, length, action| Event {
+        action,
+        start: Duration::from_secs(start),
+        length: Duration::from_secs(length),
+    };
+    let plan = Plan {
+        nodes: 3,
+        features: [Feature::Vip].into(),
+        sources: vec![Source::Static],
+        target: Target::Serving,
+        events: vec![
+            event(0, 55, Action::Node(NodeFault::StandbysLoseRoute)),
+            event(0, 35, Action::Node(NodeFault::FdExhaustion)),
+            event(12, 25, Action::Command(Command::Drain)),
+        ],
+    };
+    let report = run_episode(&plan, None);
+    assert!(report.violations.is_empty(), "{report}");
+    assert!(!report.timeline.contains("status 503"), "{report}");
+}
