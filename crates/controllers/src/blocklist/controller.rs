@@ -107,10 +107,18 @@ impl Reconcile for BlocklistController {
         let is_confirmed = (has_quorum && matches!(freshness, Freshness::Current))
             || stored.revision != self.initial_revision
             || self.status.borrow().applied.is_some();
-        if !is_confirmed && self.blocker.has_blocks_beyond(&stored.value).await {
-            return Outcome::Idle("HAProxy has newer blocks than the store");
-        }
         let active = stored.unexpired();
+        if !is_confirmed {
+            match self
+                .blocker
+                .keep_blocks_beyond(&stored.value, &active)
+                .await
+            {
+                Ok(false) => {}
+                Ok(true) => return Outcome::Idle("HAProxy has newer blocks than the store"),
+                Err(error) => return Outcome::Failed(with_causes(&error)),
+            }
+        }
         let next_expiry_ms = active.next_expiry();
         self.next_expiry = next_expiry_ms.and_then(|ms| stored.clock.instant_at(ms));
         let result = self.blocker.block(&active).await;

@@ -93,9 +93,11 @@ impl BlockTally {
     }
 }
 
-/// Returns the file name and the text of each map. Each CIDR maps to itself, so that HAProxy can count rejections by
-/// the CIDR that matched.
-pub(crate) fn blocklist_maps(blocks: &Blocklist) -> [(&'static str, String); 2] {
+/// The file name and the text of each map.
+type BlocklistMaps = [(&'static str, String); 2];
+
+/// Renders the maps. Each CIDR maps to itself, so that HAProxy can count rejections by the CIDR that matched.
+pub(crate) fn blocklist_maps(blocks: &Blocklist) -> BlocklistMaps {
     let networks = blocks
         .networks
         .keys()
@@ -105,6 +107,13 @@ pub(crate) fn blocklist_maps(blocks: &Blocklist) -> [(&'static str, String); 2] 
         (BLOCKLIST_MAP, networks.collect()),
         (USER_AGENT_MAP, user_agent_map_text(user_agents)),
     ]
+}
+
+/// Returns the lines of `text` that `other` does not have.
+fn missing_lines(text: &str, other: &str) -> String {
+    let present: HashSet<&str> = other.split_inclusive('\n').collect();
+    let lines = text.split_inclusive('\n');
+    lines.filter(|line| !present.contains(line)).collect()
 }
 
 impl Blocker {
@@ -143,18 +152,48 @@ impl Blocker {
     /// # Errors
     /// Fails if the running process or the map file could not be updated.
     pub async fn block(&self, blocks: &Blocklist) -> Result<(), BlockError> {
+        self.replace_maps(&blocklist_maps(blocks)).await
+    }
+
+    /// Returns whether HAProxy has a block that `stored` does not list. If it has, adds `unexpired` to HAProxy's blocks,
+    /// and applies the result like [`Self::block`].
+    ///
+    /// # Errors
+    /// Fails if HAProxy is running but does not respond, or if the result could not be applied.
+    pub async fn keep_blocks_beyond(
+        &self,
+        stored: &Blocklist,
+        unexpired: &Blocklist,
+    ) -> Result<bool, BlockError> {
+        self.adopt_maps().await?;
+        let current = |name| self.inspector.files().known_blocklist(name);
+        let has_more = blocklist_maps(stored).iter().any(|(name, listed)| {
+            current(name).is_some_and(|text| !missing_lines(&text, listed).is_empty())
+        });
+        if has_more {
+            let merged = blocklist_maps(unexpired).map(|(name, text)| {
+                let kept = current(name).unwrap_or_default();
+                let added = missing_lines(&text, &kept);
+                (name, kept + &added)
+            });
+            self.replace_maps(&merged).await?;
+        }
+        Ok(has_more)
+    }
+
+    async fn replace_maps(&self, maps: &BlocklistMaps) -> Result<(), BlockError> {
         let is_reliable = |result: &_| !matches!(result, Err(BlockError::Runtime(_)));
         self.inspector
-            .across_handovers(|| self.update_maps(blocks), is_reliable)
+            .across_handovers(|| self.update_maps(maps), is_reliable)
             .await
     }
 
-    async fn update_maps(&self, blocks: &Blocklist) -> Result<(), BlockError> {
+    async fn update_maps(&self, maps: &BlocklistMaps) -> Result<(), BlockError> {
         let mut result = Ok(());
-        for (name, text) in blocklist_maps(blocks) {
+        for (name, text) in maps {
             // Write the file even if the runtime update fails, so that the next process enforces the blocklist.
-            let updated = self.update_runtime_map(name, &text).await;
-            let written = self.inspector.files().write_blocklist(name, &text);
+            let updated = self.update_runtime_map(name, text).await;
+            let written = self.inspector.files().write_blocklist(name, text);
             result = result.and(written.map_err(BlockError::from)).and(updated);
         }
         result
@@ -206,38 +245,28 @@ impl Blocker {
         Ok(Some((PatternRef::for_map(&map), lines.collect())))
     }
 
-    /// Returns whether HAProxy has a block that `stored` does not list. Either way, future processes will start with
-    /// HAProxy's current blocks until [`Self::block`] replaces them.
-    pub async fn has_blocks_beyond(&self, stored: &Blocklist) -> bool {
-        // The next start of a process repeats a failed write.
-        let _ = self.save().await;
-        blocklist_maps(stored).iter().any(|(name, text)| {
-            let listed: HashSet<&str> = text.lines().collect();
-            let current = self.inspector.files().known_blocklist(name);
-            current.is_some_and(|current| current.lines().any(|line| !listed.contains(line)))
-        })
-    }
-
-    /// Saves the current blocks for future processes. The map files can lack some after a disk failure. If the agent
-    /// has restarted since, only the active process has those blocks.
-    pub(super) async fn save(&self) -> Result<(), FileError> {
+    /// Reads the maps that this agent has not written yet from the active process. After a disk failure and a restart of
+    /// the agent, only that process has the newest blocks.
+    async fn adopt_maps(&self) -> Result<(), RuntimeError> {
         let files = self.inspector.files();
         for name in BLOCKLIST_MAPS {
+            let read = |socket: RuntimeSocket| async move { self.read_map(&socket, name).await };
             if files.known_blocklist(name).is_none()
-                && let Some(active) = self.inspector.live_process()
+                && let Some((_, text)) = self.inspector.query_active(read).await?.flatten()
             {
-                match self
-                    .read_map(&RuntimeSocket::new(active.socket), name)
-                    .await
-                {
-                    Ok(Some((_, text))) => files.adopt_blocklist(name, text),
-                    Ok(None) => {}
-                    // A process that does not respond must still be replaced.
-                    Err(_) => break,
-                }
+                files.adopt_blocklist(name, text);
             }
         }
-        files.flush_blocklist()
+        Ok(())
+    }
+
+    /// Saves the current blocks for future processes. The map files can lack some after a disk failure.
+    pub(super) async fn save(&self) -> Result<(), FileError> {
+        // A process that does not respond must still be replaced.
+        if let Err(error) = self.adopt_maps().await {
+            tracing::debug!(%error, "failed to read HAProxy's blocklist");
+        }
+        self.inspector.files().flush_blocklist()
     }
 
     /// Returns the rejection counts and the time at which counting started. If HAProxy does not respond, the last known

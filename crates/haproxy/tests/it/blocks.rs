@@ -187,6 +187,43 @@ fn new_process_starts_with_the_blocks_that_could_not_be_saved() {
 }
 
 #[test]
+fn blocks_beyond_the_store_survive_a_stall_and_a_crash() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        let applied = apply(&mut proxy, &spec(spawn_app("a").await, "5s"), 1).await;
+        // A directory in its place makes every write of the map fail.
+        let file = home.path().join(BLOCKLIST_MAP);
+        let _ = std::fs::remove_file(&file);
+        std::fs::create_dir(&file).unwrap();
+        let unsaved = networks(&[BLOCKED_CLIENT]);
+        let result = Blocker::new(proxy.inspector()).block(&unsaved).await;
+        assert!(matches!(result, Err(BlockError::File(_))), "{result:?}");
+        drop(proxy);
+
+        let mut proxy = home.open().await;
+        let (blocker, stored) = (Blocker::new(proxy.inspector()), networks(&[OTHER_CLIENT]));
+        kill(applied.pid, Signal::STOP);
+        let result = blocker.keep_blocks_beyond(&stored, &stored).await;
+        kill(applied.pid, Signal::CONT);
+        assert!(matches!(result, Err(BlockError::Runtime(_))), "{result:?}");
+
+        let assert_both_are_blocked = async || {
+            let result = blocker.keep_blocks_beyond(&stored, &stored).await;
+            assert!(matches!(result, Err(BlockError::File(_))), "{result:?}");
+            assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
+            assert_eq!(status_from(OTHER_CLIENT, 8080).await, 403);
+        };
+        assert_both_are_blocked().await;
+        kill(applied.pid, Signal::KILL);
+        wait_until("HAProxy is restarted", async || {
+            proxy.restore_last().await.unwrap().is_some()
+        })
+        .await;
+        assert_both_are_blocked().await;
+    });
+}
+
+#[test]
 fn block_succeeds_during_a_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;

@@ -57,7 +57,7 @@ impl Inspector {
     }
 
     /// Runs `query` on the runtime socket of the active process. Returns `None` if HAProxy is not running.
-    pub(super) async fn query_active<T, F: Future<Output = Result<T, RuntimeError>>>(
+    pub(in crate::proxy) async fn query_active<T, F: Future<Output = Result<T, RuntimeError>>>(
         &self,
         query: impl Fn(RuntimeSocket) -> F,
     ) -> Result<Option<T>, RuntimeError> {
