@@ -104,8 +104,11 @@ impl Proxy {
                 line.server.is_some() && lookup.is_some_and(|lookup| lookup.is_missing);
             let address = current.or(last_address.filter(|_| !is_deleted));
             let is_assumed = address != current;
-            // Only a server can fall back to an address after HAProxy's own lookup.
-            let skips_lookup = is_slow || would_leave_ipv4 || (is_assumed && line.server.is_none());
+            // A lookup that has failed quickly can stall when HAProxy repeats it. That is worthwhile only for a service,
+            // which may have its own view of DNS, and only a server can fall back to an address afterwards.
+            let may_repeat =
+                hosts.hints.environment == Environment::Unknown && line.server.is_some();
+            let skips_lookup = is_slow || would_leave_ipv4 || (is_assumed && !may_repeat);
             let hint = Hint {
                 address,
                 is_assumed,

@@ -49,6 +49,17 @@ async fn use_silent_name_server(home: &Home) -> UdpSocket {
     UdpSocket::bind("127.0.0.1:53").await.unwrap()
 }
 
+/// Opens a proxy that runs the shell command `hook` just before each HAProxy process starts.
+async fn open_with_start_hook(home: &Home, hook: &str) -> Proxy {
+    let wrapper = home.path().join("haproxy");
+    let script = format!("#!/bin/sh\n[ \"$1\" = -D ] && {hook}\nexec haproxy \"$@\"\n");
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let mut settings = home.settings();
+    settings.binary = Some(wrapper);
+    Proxy::open(settings).await.unwrap()
+}
+
 /// Applies `spec` while `a.test` and `b.test` resolve, and then reboots while they do not.
 async fn reboot_without_dns(home: &Home, spec: &str) -> (Proxy, Hosts) {
     let hosts = Hosts::mount(home, "a.test b.test");
@@ -268,17 +279,31 @@ fn dns_failure_after_the_agents_lookups_does_not_delay_haproxy() {
         let home = Home::new();
         let _hosts = Hosts::mount(&home, "a.test b.test");
         let name_server = use_silent_name_server(&home).await;
-        let wrapper = home.path().join("haproxy");
-        let script = "#!/bin/sh\n[ \"$1\" = -D ] && : >\"${0%/*}/hosts\"\nexec haproxy \"$@\"\n";
-        std::fs::write(&wrapper, script).unwrap();
-        std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let mut settings = home.settings();
-        settings.binary = Some(wrapper);
-        let mut proxy = Proxy::open(settings).await.unwrap();
+        let mut proxy = open_with_start_hook(&home, r#": >"${0%/*}/hosts""#).await;
 
         let spec = whole_file_spec(spawn_app("app").await.port(), "");
         apply(&mut proxy, &spec, 1).await;
         assert_eq!(std::fs::read_to_string("/etc/hosts").unwrap(), "");
+        assert_eq!([response("a").await, response("b").await], ["app", "app"]);
+        let query = name_server.try_recv(&mut [0; 512]);
+        assert!(query.is_err(), "HAProxy queried DNS");
+    });
+}
+
+/// A host whose name server is down rejects some queries at once and ignores others, because ICMP errors are rate limited.
+#[test]
+fn haproxy_does_not_repeat_a_lookup_that_failed_quickly() {
+    sandboxed(async || {
+        let home = Home::new();
+        let spec = whole_file_spec(spawn_app("app").await.port(), "");
+        let (proxy, _hosts) = reboot_without_dns(&home, &spec).await;
+        drop(proxy);
+        let name_server = use_silent_name_server(&home).await;
+        std::fs::write(home.path().join("resolv.conf"), "nameserver 127.0.0.2\n").unwrap();
+        let hook = r#"echo nameserver 127.0.0.1 >"${0%/*}/resolv.conf""#;
+        let mut proxy = open_with_start_hook(&home, hook).await;
+
+        proxy.restore_last().await.unwrap().unwrap();
         assert_eq!([response("a").await, response("b").await], ["app", "app"]);
         let query = name_server.try_recv(&mut [0; 512]);
         assert!(query.is_err(), "HAProxy queried DNS");
