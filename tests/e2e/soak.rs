@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hafleet_tests::soak::{
-    Action, Command, DependencyFault, Event, Feature, Malfunction, NodeFault, Plan, Source, Target,
-    run_episode,
+    Action, Command, DependencyFault, Event, Feature, Malfunction, NodeFault, Plan, ServerState,
+    Source, Target, run_episode,
 };
 
 /// No exception covers these events, so no request may fail, and the result does not depend on time limits.
@@ -151,4 +151,29 @@ fn node_that_lacks_servers_takes_no_vip_from_an_unresponsive_agent() {
     let report = run_episode(&plan, None);
     assert!(report.violations.is_empty(), "{report}");
     assert!(!report.timeline.contains("status 503"), "{report}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_that_had_no_agent_reports_the_failures_that_it_missed() {
+    let event = |length, action| Event {
+        action,
+        start: Duration::ZERO,
+        length: Duration::from_secs(length),
+    };
+    let failing_server = DependencyFault::Server(ServerState::Failing);
+    for fault in [NodeFault::SuspendedAgent, NodeFault::KilledAgent] {
+        let plan = Plan {
+            nodes: 3,
+            features: [Feature::Vip].into(),
+            sources: vec![Source::Static],
+            target: Target::Serving,
+            events: vec![
+                event(32, Action::Node(fault)),
+                event(60, Action::Dependency(failing_server)),
+            ],
+        };
+        let report = run_episode(&plan, None);
+        assert!(report.violations.is_empty(), "{report}");
+    }
 }

@@ -22,6 +22,8 @@ const MIN_WINDOW_REQUESTS: u64 = 50;
 const MIN_IDLE_TIME: Duration = Duration::from_secs(45);
 /// The score that opens an incident. Reaching it takes at least five seconds, so a quick server restart is ignored.
 const INCIDENT_SCORE: f64 = 15.0;
+/// An interval of this length is a *gap* in the monitoring, as when the agent was frozen. It can open an incident by itself.
+const GAP_SECONDS: f64 = 15.0;
 /// From this fraction of 5xx responses, a backend has an incident whatever its usual ratio is.
 const INCIDENT_5XX_FRACTION: f64 = 0.10;
 /// The highest failure odds that a backend's history can excuse. The score then rises from about 8% of failures, which is
@@ -157,7 +159,10 @@ impl Detector {
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         // The *evidence* is the change to the score. It is positive if the interval's odds far exceed the tolerated odds.
         let evidence = ratio.evidence(self.tolerated_odds(policy));
-        self.score.add(evidence, seconds);
+        match seconds >= GAP_SECONDS {
+            true => self.score = Score((self.score.0 + evidence).max(0.0)),
+            false => self.score.add(evidence, seconds),
+        }
 
         // A frontend may fail some requests on purpose, so its failures count only if the usual ratio is known. Scanners
         // send requests that match no route all the time, so those count only shortly after a change.

@@ -746,6 +746,20 @@ fn failing_backend_is_reported_until_it_recovers() {
 }
 
 #[test]
+fn failures_during_a_gap_are_reported_with_the_next_sample() {
+    for (traffic, incidents) in [(errors::<12> as Traffic, 1), (errors::<4>, 0)] {
+        let mut node = Node::after_a_minute_of(normal);
+        for _ in 0..20 {
+            node.tick(traffic);
+        }
+        node.run(1, traffic);
+        assert_eq!(node.monitor.incidents().len(), incidents);
+        node.run(5, normal);
+        assert_eq!(node.monitor.incidents(), []);
+    }
+}
+
+#[test]
 fn over_a_tenth_of_errors_never_counts_as_usual() {
     let histories: [Traffic; 3] = [idle, normal, errors::<7>];
     for history in histories {

@@ -258,7 +258,10 @@ fn healthy_during_outage(record: &Record) -> Option<String> {
                 && span.start < status.at
                 && span.end > start
         });
-        if overlaps_blackout {
+        let follows_return = record.spans.iter().any(|span| {
+            matches!(span.kind, SpanKind::AgentReturns(time) if (span.start..span.start + time).contains(&status.at))
+        });
+        if overlaps_blackout || follows_return {
             return None;
         }
         let service = services
@@ -385,6 +388,19 @@ mod tests {
         let healthy_at = |second| violated(&with_status(record(10..100, &spans), second, &[]));
         assert_eq!(healthy_at(60), []);
         assert_eq!(healthy_at(82), [Truth]);
+    }
+
+    #[test]
+    fn outage_must_be_reported_except_just_after_an_agent_returns() {
+        let change = SpanKind::Excuse(Exception::HarmfulChange, Scope::Service("shop"));
+        let spans = [
+            (SpanKind::AgentReturns(Duration::from_secs(10)), 60..60),
+            (change, 10..100),
+        ];
+        let healthy_at = |second| violated(&with_status(record(10..100, &spans), second, &[]));
+        assert_eq!(healthy_at(50), [Truth]);
+        assert_eq!(healthy_at(68), []);
+        assert_eq!(healthy_at(72), [Truth]);
     }
 
     #[test]

@@ -316,6 +316,15 @@ impl NodeFault {
         }
     }
 
+    /// Returns how long the agent may need after the fault to report the failures that it has missed.
+    fn detection_time(self) -> Option<Duration> {
+        match self {
+            Self::KilledAgent => Some(Duration::from_secs(10)),
+            Self::SuspendedAgent => Some(Duration::from_secs(3)),
+            _ => None,
+        }
+    }
+
     fn is_obstacle(self) -> bool {
         match self {
             Self::PacketLoss { percent } => percent > 10,
@@ -410,6 +419,9 @@ impl NodeFault {
             log.open(SpanKind::Excuse(Exception::AddressMoves, holder))
         });
         excuse_clock_step(-1);
+        if let Some(time) = self.detection_time() {
+            drop(log.open(SpanKind::AgentReturns(time)));
+        }
         fault.recover(&world.runner);
         injected.unwrap_or_else(|panic| resume_unwind(panic));
     }
