@@ -203,6 +203,11 @@ fn blocks_beyond_the_store_survive_a_stall_and_a_crash() {
         let mut proxy = home.open().await;
         let (blocker, stored) = (Blocker::new(proxy.inspector()), networks(&[OTHER_CLIENT]));
         kill(applied.pid, Signal::STOP);
+        wait_until("HAProxy has stopped", async || {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", applied.pid));
+            status.unwrap().contains("(stopped)")
+        })
+        .await;
         let result = blocker.keep_blocks_beyond(&stored, &stored).await;
         kill(applied.pid, Signal::CONT);
         assert!(matches!(result, Err(BlockError::Runtime(_))), "{result:?}");
