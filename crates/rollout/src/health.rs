@@ -22,7 +22,7 @@ const MIN_WINDOW_REQUESTS: u64 = 50;
 const MIN_IDLE_TIME: Duration = Duration::from_secs(45);
 /// The score that opens an incident. Reaching it takes at least five seconds, so a quick server restart is ignored.
 const INCIDENT_SCORE: f64 = 15.0;
-/// An interval of this length is a *gap* in the monitoring, as when the agent was frozen. It can open an incident by itself.
+/// The shortest *gap* in the monitoring, such as a suspension of the agent. A single gap can open an incident.
 const GAP_SECONDS: f64 = 15.0;
 /// From this fraction of 5xx responses, a backend has an incident whatever its usual ratio is.
 const INCIDENT_5XX_FRACTION: f64 = 0.10;

@@ -260,7 +260,7 @@ impl Blocker {
         Ok(())
     }
 
-    /// Saves the current blocks for future processes. The map files can lack some after a disk failure.
+    /// Saves the current blocks for future processes. The map files can be outdated after a disk failure.
     pub(super) async fn save(&self) -> Result<(), FileError> {
         // A process that does not respond must still be replaced.
         if let Err(error) = self.adopt_maps().await {

@@ -104,8 +104,8 @@ impl Proxy {
                 line.server.is_some() && lookup.is_some_and(|lookup| lookup.is_missing);
             let address = current.or(last_address.filter(|_| !is_deleted));
             let is_assumed = address != current;
-            // A lookup that has failed quickly can stall when HAProxy repeats it. That is worthwhile only for a service,
-            // which may have its own view of DNS, and only a server can fall back to an address afterwards.
+            // A lookup that has failed quickly can stall when HAProxy repeats it. Only a service, which may have its
+            // own view of DNS, gains from repeating it. Only a server can fall back to an address afterwards.
             let may_repeat =
                 hosts.hints.environment == Environment::Unknown && line.server.is_some();
             let skips_lookup = is_slow || would_leave_ipv4 || (is_assumed && !may_repeat);

@@ -290,7 +290,7 @@ fn dns_failure_after_the_agents_lookups_does_not_delay_haproxy() {
     });
 }
 
-/// A host whose name server is down rejects some queries at once and ignores others, because ICMP errors are rate limited.
+/// While a name server is down, some queries fail immediately and others time out, because ICMP errors are rate limited.
 #[test]
 fn haproxy_does_not_repeat_a_lookup_that_failed_quickly() {
     sandboxed(async || {
