@@ -31,7 +31,7 @@ pub enum ServerState {
 
 impl ServerState {
     /// The statistics columns that [`Self::from_row`] reads.
-    pub const COLUMNS: [&str; 3] = ["status", "weight", "check_status"];
+    pub const COLUMNS: [&str; 4] = ["status", "weight", "check_status", "tracked"];
 
     /// All states, from best to worst, followed by `Unknown`.
     pub const ALL: [Self; 10] = [
@@ -49,12 +49,13 @@ impl ServerState {
 
     /// Returns the state of the server in `row`, which must include [`Self::COLUMNS`].
     pub fn from_row(row: Row<'_>) -> Self {
+        let checked = row.checked_server();
         match Self::from_status(row.status(), row.field("weight")) {
-            Self::Up | Self::GoingDown | Self::Down | Self::GoingUp if row.is_untested() => {
+            Self::Up | Self::GoingDown | Self::Down | Self::GoingUp if checked.is_untested() => {
                 Self::Untested
             }
             // A down server that is marked up, as after an address change, has not passed a check yet.
-            Self::Up if has_failed_last_check(row) => Self::GoingDown,
+            Self::Up if has_failed_last_check(checked) => Self::GoingDown,
             state => state,
         }
     }
@@ -161,6 +162,20 @@ mod tests {
         assert_eq!(state("DOWN", "L4CON"), Down);
         assert_eq!(state("MAINT", "INI"), Maintenance);
         assert_eq!(state("DRAIN", "INI"), Draining);
+    }
+
+    #[test]
+    fn tracking_server_is_up_only_once_its_target_has_passed_a_check() {
+        use ServerState::{GoingDown, Untested, Up};
+        for (check, expected) in [("L7OK", Up), ("INI", Untested), ("L4CON", GoingDown)] {
+            let stats = format!(
+                "# pxname,svname,status,check_status,tracked,type,\n\
+                 app,s1,UP,{check},,2,\napi,s1,UP,,app/s1,2,\nweb,s1,UP,,api/s1,2,\n"
+            );
+            let stats = Statistics::parse(&stats).unwrap();
+            let states: Vec<_> = stats.rows().map(ServerState::from_row).collect();
+            assert_eq!(states, [expected; 3], "{check}");
+        }
     }
 
     #[test]

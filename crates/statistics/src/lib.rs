@@ -200,6 +200,20 @@ impl<'a> Row<'a> {
         self.field("check_status").is_some_and(is_untested)
     }
 
+    /// Returns the server whose health checks decide this server's status. That is the server itself, unless it has
+    /// `track` and its target is on the page.
+    #[must_use]
+    pub fn checked_server(self) -> Self {
+        // HAProxy rejects loops, but a page may come from elsewhere.
+        const MAX_CHAIN: usize = 8;
+        let target = |row: &Self| {
+            let (backend, name) = row.field("tracked")?.split_once('/')?;
+            row.page.server(backend, name)
+        };
+        let chain = std::iter::successors(Some(self), target);
+        chain.take(MAX_CHAIN).last().unwrap_or(self)
+    }
+
     /// Returns the name and value of each non-empty column. Skips the separator column `-`, and the unnamed column that
     /// results from HAProxy's trailing comma.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {

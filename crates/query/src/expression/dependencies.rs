@@ -30,9 +30,9 @@ pub(super) struct Dependencies {
 }
 
 /// The columns that determine a server's state and whether it is a backup.
-const SERVER_STATE_COLUMNS: [&str; 4] = {
-    let [status, weight, check] = ServerState::COLUMNS;
-    [status, weight, check, "bck"]
+const SERVER_STATE_COLUMNS: [&str; 5] = {
+    let [status, weight, check, tracked] = ServerState::COLUMNS;
+    [status, weight, check, tracked, "bck"]
 };
 
 impl Dependencies {

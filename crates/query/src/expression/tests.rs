@@ -201,7 +201,7 @@ fn only_referenced_data_is_requested() {
     );
     assert_eq!(
         columns("lbs.map(lb, lb.servers.filter(s, s.state == 'up').size())"),
-        ["bck", "check_status", "status", "weight"]
+        ["bck", "check_status", "status", "tracked", "weight"]
     );
     // If the result contains whole rows, such as servers, all columns are requested.
     assert_eq!(columns("lbs.map(lb, lb.servers)"), ["all"]);
