@@ -513,3 +513,27 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     let route: v1::GetRouteResponse = result.json();
     assert_eq!((route.backend.as_str(), route.served), ("app", true));
 }
+
+/// Starts one node that does not reload again after its first spec.
+fn start_node_without_reloads() -> Fleet {
+    let defer_reloads = |settings: &mut AgentSettings| {
+        settings.haproxy_lines = vec!["reload_min_interval = \"1h\"".to_owned()];
+    };
+    Fleet::builder().nodes(1).settings(defer_reloads).start()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn wait_fails_if_the_change_is_rolled_back_before_its_reload() {
+    let fleet = start_node_without_reloads();
+    let first = fleet.apply_and_wait(1, &fleet.spec("first"));
+    let (client, second) = (fleet.client(), fleet.spec("second"));
+    let output = std::thread::scope(|scope| {
+        let apply = scope.spawn(|| client.apply(&second, &["--wait", "60s"]));
+        fleet.wait_apply_status(1, |apply| apply.revision != first);
+        client.run(&["rollback", "--yes"]).expect_code(0);
+        apply.join().unwrap()
+    });
+    output.expect_failure(EXIT_FAILED, &["superseded"]);
+    fleet.assert_serves(1, "first");
+}

@@ -129,6 +129,15 @@ impl WriteWatcher {
             return Ok(v1::ChangeOutcome::new(Kind::Applied, ""));
         }
         let outcome = poll_outcome(client, &request, deadline).await?;
+        // A node that runs a later revision counts as having applied this one, although it may have skipped it.
+        if outcome.kind() == Kind::Applied
+            && let Some(latest) = fetch_status(client).await?.spec
+            && latest.digest == info.parent_digest
+            && latest.digest != info.digest
+        {
+            let reason = format!("{} has restored the previous spec", latest.revision);
+            return Ok(v1::ChangeOutcome::new(Kind::Superseded, reason));
+        }
         let expired = format!(
             "--wait expired before the analysis ended: {}",
             outcome.reason
