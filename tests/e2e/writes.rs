@@ -3,10 +3,13 @@
 //! `fleet.spec("first")` is a spec whose responses carry the *marker* `first` in the `x-marker` header. The marker
 //! shows which spec a node serves.
 
+use std::time::{Duration, Instant};
+
 use hafleet_api::v1;
-use hafleet_tests::Fleet;
 use hafleet_tests::agent::AgentSettings;
-use hafleet_tests::fleet::expect_committed;
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
+use hafleet_tests::server_list::ServerListFile;
+use hafleet_tests::{Fleet, repeat_for, wait_until};
 
 use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
@@ -536,4 +539,30 @@ fn wait_fails_if_the_change_is_rolled_back_before_its_reload() {
     });
     output.expect_failure(EXIT_FAILED, &["superseded"]);
     fleet.assert_serves(1, "first");
+}
+
+/// New servers may rely on the new spec, for example on its health check.
+#[test]
+#[ignore = "needs root"]
+fn servers_discovered_after_a_write_wait_for_its_reload() {
+    let fleet = start_node_without_reloads();
+    let servers = fleet.start_servers([8101, 8102]);
+    let list = ServerListFile::new(fleet.scratch());
+    list.write([servers[0].address()]);
+    let spec = list.spec(&["shrink_confirm: 1"]);
+    fleet.apply_and_wait(1, &spec);
+    fleet.wait_routes_to_names(&[1], &["s8101"]);
+
+    let waiting = fleet.apply(1, &format!("{spec}    timeouts: {{ server: 12s }}\n"));
+    fleet.wait_apply_status(1, |apply| apply.revision == waiting);
+    let stored_endpoints = || fleet.client().status().unwrap().endpoints;
+    let before = stored_endpoints();
+    list.write([servers[1].address()]);
+    wait_until("the new server is discovered", FLEET_TIMEOUT, || {
+        stored_endpoints() != before
+    });
+    repeat_for(Instant::now(), Duration::from_secs(3), || {
+        let responding = fleet.responding_servers(1, 2).unwrap();
+        assert_eq!(responding, ["s8101".to_owned()].into());
+    });
 }

@@ -111,7 +111,11 @@ impl Fleet {
         assert_eq!(actual, Ok(expected));
     }
 
-    fn responding_servers(&self, number: usize, count: usize) -> Result<BTreeSet<String>, String> {
+    pub fn responding_servers(
+        &self,
+        number: usize,
+        count: usize,
+    ) -> Result<BTreeSet<String>, String> {
         let address = self.node(number).traffic_address();
         let request = |_| {
             let response = http_get_from(self.outside(), address, RESPONSE_TIMEOUT);
