@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// The longest wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest wait for documents that a peer has. It allows for a slow disk or link. It must stay below
-/// `MAX_PENDING_TIME` in `agent::health::reach`, after which a booted node enters service even with outdated documents.
+/// `MAX_PENDING_TIME` in `agent::health::reach`, after which a booted node may enter service with outdated documents.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

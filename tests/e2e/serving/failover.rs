@@ -1,8 +1,9 @@
 //! VIPs, Elastic IPs, DNS records, drains and rollouts while some nodes cannot serve.
 
 use std::net::Ipv4Addr;
-use std::thread;
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::elastic_ip::ElasticIpFleet;
@@ -387,4 +388,41 @@ fn drain_moves_its_vip_once_and_no_other_vip() {
             "round {round}: {vips:?} were on {holders:?}"
         );
     }
+}
+
+/// A stalled reload stands in for a machine that is slow after its boot.
+#[test]
+#[ignore = "needs root"]
+fn booted_node_with_an_outdated_spec_is_published_only_if_needed() {
+    // Longer than a node waits when it has no substitute.
+    const OUTDATED_TIME: Duration = Duration::from_secs(25);
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let (fleet, booted, others) = (fixture.fleet(), 3, [1, 2]);
+    fixture.dns.kill_node(booted);
+    fixture.dns.wait_published(&others);
+    fleet.apply(1, &fixture.complete(&checked_spec("second", FAST_CHECK)));
+
+    let script = "#!/bin/sh\ncase \"$*\" in *' -x '*) sleep 60 ;; esac\nexec haproxy \"$@\"\n";
+    let slow_haproxy = fleet.scratch().file("haproxy", script);
+    fs::set_permissions(&slow_haproxy, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut settings = fleet.node(booted).settings().clone();
+    let binary = format!("binary = {slow_haproxy:?}");
+    settings.haproxy_lines.push(binary);
+    let moves = fixture.moves_during(|| {
+        fleet.node(booted).start_agent_with(&settings);
+        wait_result(fleet, booted, TRAFFIC_PORT, Ok(()));
+        pause(OUTDATED_TIME);
+    });
+    fleet.assert_serves(booted, "first");
+    assert_eq!(moves.dns, 0);
+
+    for number in others {
+        node_command(fleet, "drain", number, &[]).expect_code(0);
+    }
+    wait_until("the node is published", REACTION_TIME, || {
+        let history = fixture.dns_history();
+        history.last().unwrap().1.contains(&booted)
+    });
+    fleet.assert_serves(booted, "first");
 }

@@ -136,7 +136,8 @@ impl ReachMonitor {
             block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_complete, is_declared))
         };
         let circumstances = Circumstances {
-            is_up_to_date: self.is_up_to_date(view, report) && !survey.has_doubtful_server(),
+            is_up_to_date: self.is_up_to_date(view, report),
+            are_servers_settled: !survey.has_doubtful_server(),
             has_substitute: self.fleet.substitutes_for(&report.id) == Substitutes::Available,
             has_serving_peer: serving_peers(view).next().is_some(),
         };

@@ -18,12 +18,17 @@ const STABLE_PERIOD: Duration = Duration::from_secs(20);
 const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// The longest time for which the verdict stays pending after HAProxy has first responded.
 const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
+/// Replaces [`MAX_PENDING_TIME`] while the node is outdated and another node can take its clients. A machine is often
+/// slow just after it has booted, and its old servers may be gone.
+const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 /// The state of the fleet at the time of a finding.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Circumstances {
-    /// Whether HAProxy runs the newest spec and servers that any live node has, and knows the state of each server.
+    /// Whether HAProxy runs the newest spec and servers that any live node has.
     pub(super) is_up_to_date: bool,
+    /// Whether HAProxy knows the state of each server.
+    pub(super) are_servers_settled: bool,
     /// Whether another node can take this node's clients.
     pub(super) has_substitute: bool,
     /// Whether a live peer reports that its HAProxy is up.
@@ -106,8 +111,12 @@ impl Verdict {
                 let is_conclusive = *finding == Finding::Working
                     || (*finding == Finding::Alike
                         && has_lasted(self.first_finding_at, PEER_DISCOVERY_TIME));
-                (is_conclusive && fleet.is_up_to_date)
-                    || has_lasted(self.first_finding_at, MAX_PENDING_TIME)
+                let limit = match !fleet.is_up_to_date && fleet.has_substitute {
+                    true => MAX_CATCH_UP_TIME,
+                    false => MAX_PENDING_TIME,
+                };
+                (is_conclusive && fleet.is_up_to_date && fleet.are_servers_settled)
+                    || has_lasted(self.first_finding_at, limit)
             }
         };
         if is_in_service {
@@ -125,6 +134,7 @@ mod tests {
 
     const NORMAL: Circumstances = Circumstances {
         is_up_to_date: true,
+        are_servers_settled: true,
         has_substitute: true,
         has_serving_peer: true,
     };
@@ -214,6 +224,16 @@ mod tests {
             is_up_to_date: false,
             ..NORMAL
         };
-        assert_eq!(run(behind, &"w".repeat(16)), "?".repeat(15) + "+");
+        assert_eq!(run(behind, &"w".repeat(61)), "?".repeat(60) + "+");
+        let needed = Circumstances {
+            has_substitute: false,
+            ..behind
+        };
+        assert_eq!(run(needed, &"w".repeat(16)), "?".repeat(15) + "+");
+        let unsettled = Circumstances {
+            are_servers_settled: false,
+            ..NORMAL
+        };
+        assert_eq!(run(unsettled, &"w".repeat(16)), "?".repeat(15) + "+");
     }
 }
