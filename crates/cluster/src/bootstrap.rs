@@ -99,6 +99,7 @@ mod tests {
             is_current: true,
             is_alive_in_gossip: live.contains(&number),
             has_recent_heartbeat: live.contains(&number),
+            may_have_exited: false,
             has_left: false,
             successor: None,
             quorum_size: None,

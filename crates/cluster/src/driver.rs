@@ -215,7 +215,7 @@ impl Driver {
             .with_chitchat(|chitchat| {
                 rules.set_known_nodes(chitchat.node_states().keys());
                 reader.read(chitchat, &local_id, &unreachable, |address| {
-                    links.contains_key(&address)
+                    links.get(&address).map(|link| &link.state)
                 })
             })
             .await;
@@ -300,7 +300,9 @@ impl Driver {
         let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| {
-                reader.read(chitchat, &local_id, &no_unreachable_addresses, |_| true)
+                reader.read(chitchat, &local_id, &no_unreachable_addresses, |_| {
+                    Some(&LinkState::Connected)
+                })
             })
             .await;
         self.view.send_if_modified(|current| {

@@ -13,6 +13,7 @@ use crate::clock;
 use crate::facts::{self, Facts};
 use crate::heartbeats::HeartbeatMonitor;
 use crate::roster::{GossipNode, GossipState};
+use crate::view::LinkState;
 
 /// A caching reader of chitchat's state.
 ///
@@ -60,13 +61,13 @@ impl GossipReader {
     }
 
     /// Takes a snapshot of chitchat's state. `unreachable` holds the addresses that do not respond to this node, and
-    /// `has_link` tells whether this node tests its own connection to an address.
-    pub(crate) fn read(
+    /// `link_to` returns the state of this node's connection to an address, if it tests one.
+    pub(crate) fn read<'a>(
         &mut self,
         chitchat: &Chitchat,
         local_id: &NodeId,
         unreachable: &HashSet<SocketAddr>,
-        has_link: impl Fn(SocketAddr) -> bool,
+        link_to: impl Fn(SocketAddr) -> Option<&'a LinkState>,
     ) -> GossipState {
         let now = clock::now();
         self.heartbeats.update(chitchat, now);
@@ -88,7 +89,12 @@ impl GossipReader {
                     .map(|(id, generation)| (id.clone(), *generation));
                 self.gone.extend(gone);
             }
-            let is_alive = match has_link(id.gossip_advertise_addr) {
+            let link = link_to(id.gossip_advertise_addr);
+            let is_link_broken = matches!(
+                link,
+                Some(LinkState::Refused { .. } | LinkState::Unreachable { .. })
+            );
+            let is_alive = match link.is_some() {
                 true => live.contains(id) && !self.heartbeats.is_dead(id, unreachable, now),
                 false => self
                     .heartbeats
@@ -97,6 +103,7 @@ impl GossipReader {
             snapshot.add(GossipNode {
                 is_alive,
                 has_recent_heartbeat: self.heartbeats.has_recent_heartbeat(id, now),
+                may_have_exited: self.heartbeats.may_have_exited(id, is_link_broken),
                 is_expiring: expiring.contains(id),
                 facts,
             });

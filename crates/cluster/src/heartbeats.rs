@@ -30,6 +30,8 @@ struct LastHeartbeat {
     arrived_at: Instant,
     /// Whether this node has seen the counter advance. A dead node's last value also circulates for a while.
     has_advanced: bool,
+    /// Whether the link to the peer has been broken at any time since `arrived_at`.
+    has_link_broken: bool,
 }
 
 /// Tracks when each peer's heartbeat last advanced.
@@ -82,6 +84,7 @@ impl HeartbeatMonitor {
                 counter: heartbeat,
                 arrived_at: now,
                 has_advanced,
+                has_link_broken: false,
             };
             match self.last_heartbeats.get_mut(id) {
                 Some(last) if last.counter == heartbeat => {}
@@ -91,6 +94,14 @@ impl HeartbeatMonitor {
                 }
             }
         }
+    }
+
+    /// Records the state of the peer's link, and returns whether the link has been broken since the last heartbeat.
+    pub(crate) fn may_have_exited(&mut self, id: &ChitchatId, is_link_broken: bool) -> bool {
+        self.last_heartbeats.get_mut(id).is_some_and(|last| {
+            last.has_link_broken |= is_link_broken;
+            last.has_link_broken
+        })
     }
 
     pub(crate) fn has_recent_heartbeat(&self, id: &ChitchatId, now: Instant) -> bool {
@@ -181,6 +192,21 @@ mod tests {
         monitor.record([(&id, heartbeat("2"))].into_iter(), start);
         assert!(monitor.is_alive_without_link(&id, false, start + INTERVAL * 9));
         assert!(!monitor.is_alive_without_link(&id, true, start + INTERVAL * 10));
+    }
+
+    #[test]
+    fn only_a_heartbeat_shows_that_a_peer_has_outlived_its_link() {
+        let Fixture { mut monitor, start } = Fixture::new();
+        let id = ChitchatId::new("a", 1, "10.0.0.1:1".parse().unwrap());
+        let mut observe = |counter: &str, is_link_broken| {
+            let heartbeat = serde_json::from_str::<Heartbeat>(counter).unwrap();
+            monitor.record([(&id, heartbeat)].into_iter(), start);
+            monitor.may_have_exited(&id, is_link_broken)
+        };
+        assert!(!observe("1", false));
+        assert!(observe("1", true));
+        assert!(observe("1", false));
+        assert!(!observe("2", false));
     }
 
     #[test]

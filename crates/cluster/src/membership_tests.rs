@@ -59,6 +59,7 @@ fn inputs_with(peers: &[Facts]) -> MembershipInputs {
             facts: Arc::new(facts.clone()),
             is_alive: true,
             has_recent_heartbeat: true,
+            may_have_exited: false,
             is_expiring: false,
         });
     }
@@ -197,6 +198,7 @@ fn foreign_node_is_ineligible_although_most_of_the_fleet_is_dead() {
             facts: Arc::new(facts),
             is_alive,
             has_recent_heartbeat: is_alive,
+            may_have_exited: false,
             is_expiring: false,
         });
     }
@@ -339,6 +341,7 @@ fn with_failed_leader_link(
         facts: Arc::new(leader),
         is_alive: true,
         has_recent_heartbeat,
+        may_have_exited: false,
         is_expiring: false,
     });
     let link = LinkStatus::new(link_state(start_time + Duration::from_millis(900)), None);

@@ -48,6 +48,9 @@ pub struct GossipNode {
     pub is_alive: bool,
     /// Whether a heartbeat arrived within about the last two gossip intervals.
     pub has_recent_heartbeat: bool,
+    /// Whether the link to the node has been broken since its last heartbeat. A new connection may then lead to its next
+    /// generation.
+    pub may_have_exited: bool,
     /// Whether the node has been silent for so long that gossip no longer propagates its state, and will delete it.
     pub is_expiring: bool,
 }
@@ -239,6 +242,7 @@ impl Roster {
             is_current: false,
             is_alive_in_gossip: false,
             has_recent_heartbeat: false,
+            may_have_exited: true,
             has_left: false,
             successor: None,
             quorum_size: None,
@@ -266,6 +270,7 @@ impl Roster {
             is_current: true,
             is_alive_in_gossip: node.is_alive,
             has_recent_heartbeat: node.has_recent_heartbeat,
+            may_have_exited: node.may_have_exited,
             has_left: node.facts.has_left,
             successor: node.facts.successor.clone(),
             quorum_size: node.facts.quorum_size,
@@ -561,6 +566,7 @@ mod tests {
                 }),
                 is_alive: true,
                 has_recent_heartbeat: true,
+                may_have_exited: false,
                 is_expiring: false,
             });
         }

@@ -436,6 +436,8 @@ pub(crate) struct PeerObservation {
     pub(crate) is_current: bool,
     pub(crate) is_alive_in_gossip: bool,
     pub(crate) has_recent_heartbeat: bool,
+    /// See [`GossipNode::may_have_exited`](crate::roster::GossipNode::may_have_exited).
+    pub(crate) may_have_exited: bool,
     /// Whether the peer has announced its shutdown.
     pub(crate) has_left: bool,
     /// The node to which the peer wants to hand over leadership.
@@ -537,8 +539,8 @@ impl PeerObservation {
     pub(crate) fn into_member(mut self, is_counted: bool) -> Member {
         let liveness = self.liveness();
         // A peer that returns is connected before its new report arrives. The old report must not attract clients.
-        let is_outdated =
-            liveness.is_live() && !self.is_alive_in_gossip && !self.has_recent_heartbeat;
+        let is_silent = !self.is_alive_in_gossip && !self.has_recent_heartbeat;
+        let is_outdated = self.is_connected() && (is_silent || self.may_have_exited);
         if is_outdated && self.report.server_reach == ServerReach::Adequate {
             Arc::make_mut(&mut self.report).server_reach = ServerReach::Pending;
         }
@@ -597,6 +599,7 @@ mod tests {
             is_current: true,
             is_alive_in_gossip: true,
             has_recent_heartbeat: true,
+            may_have_exited: false,
             has_left: false,
             successor: None,
             quorum_size: None,
@@ -643,6 +646,14 @@ mod tests {
         };
         assert_eq!(reach(false), ServerReach::Pending);
         assert_eq!(reach(true), ServerReach::Adequate);
+
+        // After a fast restart, gossip still considers the old generation alive.
+        let restarted = PeerObservation {
+            may_have_exited: true,
+            ..observation(LinkState::Connected)
+        };
+        let report = restarted.into_member(true).report;
+        assert_eq!(report.server_reach, ServerReach::Pending);
     }
 
     #[test]

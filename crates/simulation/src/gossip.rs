@@ -147,6 +147,7 @@ impl Gossip {
                 facts: injector.facts(&peer.entry.facts),
                 is_alive: Self::has_heartbeat_within(peer, self.detection_timeout, now),
                 has_recent_heartbeat: Self::has_heartbeat_within(peer, SUSPICION_TIMEOUT, now),
+                may_have_exited: false,
                 is_expiring: false,
             });
         }
