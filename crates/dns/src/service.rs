@@ -47,7 +47,8 @@ pub enum PublicationState {
     Draining,
     /// The node is not published, for the given reason.
     OutOfService(&'static str),
-    /// The node's health is unknown, for the given reason. The node is neither added to DNS nor removed from it.
+    /// The node's health is unknown, for the given reason. The node is not removed from DNS, and is added only to
+    /// replace a node that is down.
     Uncertain(&'static str),
 }
 
@@ -102,7 +103,8 @@ pub struct NodeSelection {
 ///
 /// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
 /// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
-/// that have left the fleet. A lack of servers removes at most half of the nodes, so that the others are not overloaded.
+/// that have left the fleet. Before a node that is down is kept, a node that has not confirmed its servers replaces it.
+/// A lack of servers removes at most half of the nodes, so that the others are not overloaded.
 ///
 /// A drained node that can serve stays published until another node is known to serve, and returns if all published
 /// nodes fail.
@@ -158,6 +160,15 @@ pub fn select_nodes(
         published.extend(kept);
     }
     let minimum = min_published.max(1) as usize;
+    let down = nodes_where(|state| {
+        matches!(state, PublicationState::OutOfService(_)) && *state != NO_SERVERS
+    });
+    if !down.is_disjoint(previous) {
+        let unconfirmed = uncertain.difference(previous);
+        let unconfirmed = unconfirmed.filter(|id| nodes[*id].is_live);
+        let shortfall = minimum.saturating_sub(published.len());
+        published.extend(unconfirmed.take(shortfall).cloned());
+    }
     let previous_members: BTreeSet<_> = previous
         .iter()
         .filter(|id| nodes.contains_key(*id))

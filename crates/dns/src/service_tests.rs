@@ -113,6 +113,22 @@ fn no_node_is_removed_if_fewer_than_min_published_would_remain() {
 }
 
 #[test]
+fn unconfirmed_node_is_added_only_to_replace_a_dead_one() {
+    let starting = NodeObservation {
+        is_serving: false,
+        probe: Some(ProbeResult::Inconclusive),
+        ..healthy()
+    };
+    let published = |second, min_published| {
+        let nodes = fleet(&[("a", healthy()), ("b", second), ("c", starting.clone())]);
+        select_nodes(&nodes, &ids("a b"), min_published).published
+    };
+    assert_eq!(published(dead(), 2), ids("a c"));
+    assert_eq!(published(dead(), 1), ids("a"));
+    assert_eq!(published(healthy(), 3), ids("a b"));
+}
+
+#[test]
 fn drained_node_is_removed_unless_it_is_the_last() {
     let drained = NodeObservation {
         is_drained: true,
