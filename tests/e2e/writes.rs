@@ -529,13 +529,17 @@ fn start_node_without_reloads() -> Fleet {
 #[ignore = "needs root"]
 fn wait_fails_if_the_change_is_rolled_back_before_its_reload() {
     let fleet = start_node_without_reloads();
-    let first = fleet.apply_and_wait(1, &fleet.spec("first"));
+    fleet.apply_and_wait(1, &fleet.spec("first"));
     let (client, second) = (fleet.client(), fleet.spec("second"));
-    let output = std::thread::scope(|scope| {
-        let apply = scope.spawn(|| client.apply(&second, &["--wait", "60s"]));
-        fleet.wait_apply_status(1, |apply| apply.revision != first);
-        client.run(&["rollback", "--yes"]).expect_code(0);
-        apply.join().unwrap()
+    let file = fleet.scratch().file("spec.yaml", &second);
+    let apply = ["apply", file.to_str().unwrap(), "--wait", "60s"];
+    let waiting = "waiting for every live node";
+    // The repeated command changes nothing, but waits for the same revision.
+    let output = client.run_with_fault(&apply, waiting, || {
+        let repeated = client.run_with_fault(&apply, waiting, || {
+            client.run(&["rollback", "--yes"]).expect_code(0);
+        });
+        repeated.expect_failure(EXIT_FAILED, &["superseded"]);
     });
     output.expect_failure(EXIT_FAILED, &["superseded"]);
     fleet.assert_serves(1, "first");

@@ -125,10 +125,10 @@ impl WriteWatcher {
         {
             return Ok(v1::ChangeOutcome::new(Kind::Failed, rejection));
         }
-        if checks == Checks::Unspecified && !write.rollback_on_failure {
-            return Ok(v1::ChangeOutcome::new(Kind::Applied, ""));
-        }
-        let outcome = poll_outcome(client, &request, deadline).await?;
+        let outcome = match checks == Checks::Unspecified && !write.rollback_on_failure {
+            true => v1::ChangeOutcome::new(Kind::Applied, ""),
+            false => poll_outcome(client, &request, deadline).await?,
+        };
         // A node that runs a later revision counts as having applied this one, although it may have skipped it.
         if outcome.kind() == Kind::Applied
             && let Some(latest) = fetch_status(client).await?.spec
