@@ -71,6 +71,8 @@ pub(super) fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart:
     fleet.member_of("shop").apply(&part, &[]).expect_code(0);
     let feed = fleet.scratch().file("feed", "10.77.0.202-10.77.0.203\n");
     run_ok(&format!("file put deny.txt {} --feed", feed.display()));
+    // A 0.4.0 agent reports an error for a block that arrives during a reload.
+    fleet.wait_converged(&fleet.spec_revision(1));
     run_ok(&format!("block add {BLOCKED_CLIENT} --for 2h --owner waf"));
     run_ok(&format!("block add {BLOCKED_CLIENT} --for 1h --owner ids"));
     run_ok("server weight shop.cart/one 50");

@@ -107,8 +107,9 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
         // The usage line shows `NAME` as optional, but it is required without `--all` or `--account-key`.
         "certificate renew" => vec!["<NAME>"],
         "certificate issuer put" => vec!["<URL>"],
-        // Likewise, `FILE` is required without `--take-over`.
+        // Likewise, `FILE` is required without `--take-over`, and `NETWORK` without `--user-agent`.
         "restore" => vec!["<FILE>"],
+        "block add" | "block remove" => vec!["<NETWORK>"],
         // Omit an optional `[COMMAND]`, because `collect_command_lines` visits each subcommand separately.
         _ => usage_tokens
             .filter(|token| !matches!(*token, "[OPTIONS]" | "[COMMAND]"))
