@@ -104,6 +104,7 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
         // These commands require one of several options, so their usage lines cannot simply be filled in.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
+        "maintenance start" | "maintenance end" => vec!["--backend", "<NAME>"],
         // The usage line shows `NAME` as optional, but it is required without `--all` or `--account-key`.
         "certificate renew" => vec!["<NAME>"],
         "certificate issuer put" => vec!["<URL>"],
