@@ -103,8 +103,8 @@ pub struct NodeSelection {
 ///
 /// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
 /// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
-/// that have left the fleet. Before a node that is down is kept, a node that has not confirmed its servers replaces it.
-/// A lack of servers removes at most half of the nodes, so that the others are not overloaded.
+/// that have left the fleet. To reach that minimum, a live node that has not confirmed its servers is preferred to one
+/// that is down. At most half of the nodes are removed for a lack of servers, so that the others are not overloaded.
 ///
 /// A drained node that can serve stays published until another node is known to serve, and returns if all published
 /// nodes fail.
