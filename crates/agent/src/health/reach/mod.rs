@@ -138,7 +138,11 @@ impl ReachMonitor {
         let circumstances = Circumstances {
             is_up_to_date: self.is_up_to_date(view, report),
             are_servers_settled: !survey.has_doubtful_server(),
-            has_substitute: self.fleet.substitutes_for(&report.id) == Substitutes::Available,
+            has_substitute: match self.fleet.substitutes_for(&report.id) {
+                Substitutes::Available => Some(true),
+                Substitutes::Unconfirmed(_) => None,
+                Substitutes::Failing(_) | Substitutes::Absent => Some(false),
+            },
             has_serving_peer: serving_peers(view).next().is_some(),
         };
         let now = Instant::now();

@@ -16,7 +16,7 @@ const SUSPICION_TIME: Duration = Duration::from_secs(5);
 const STABLE_PERIOD: Duration = Duration::from_secs(20);
 /// How long an agent that has just started may need to learn of its peers. Until then, it may merely seem to be alone.
 const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// The longest time for which the verdict stays pending after HAProxy has first responded.
+/// The longest time for which the verdict stays pending for lack of evidence, once HAProxy has responded.
 const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
 /// Replaces [`MAX_PENDING_TIME`] while the node is outdated and another node can take its clients. A machine is often
 /// slow just after it has booted, and its old servers may be gone.
@@ -29,8 +29,8 @@ pub(super) struct Circumstances {
     pub(super) is_up_to_date: bool,
     /// Whether HAProxy knows the state of each server.
     pub(super) are_servers_settled: bool,
-    /// Whether another node can take this node's clients.
-    pub(super) has_substitute: bool,
+    /// Whether another node can take this node's clients, or `None` if there is no current evidence.
+    pub(super) has_substitute: Option<bool>,
     /// Whether a live peer reports that its HAProxy is up.
     pub(super) has_serving_peer: bool,
 }
@@ -45,6 +45,8 @@ pub(super) struct Verdict {
     stable_since: Option<Instant>,
     /// The time of the last conclusive finding, if it was that a peer may do better.
     suspected_at: Option<Instant>,
+    /// The time of the last evidence about substitutes, if it was that one exists.
+    substitute_seen_at: Option<Instant>,
 }
 
 impl Verdict {
@@ -55,6 +57,7 @@ impl Verdict {
             worse_since: None,
             stable_since: None,
             suspected_at: None,
+            substitute_seen_at: None,
         }
     }
 
@@ -90,6 +93,13 @@ impl Verdict {
             Finding::Unsettled => self.suspected_at.filter(|at| now < *at + SUSPICION_TIME),
             Finding::Working | Finding::Alike | Finding::Unknown { .. } => None,
         };
+        self.substitute_seen_at = match fleet.has_substitute {
+            Some(has_substitute) => has_substitute.then_some(now),
+            // A restart of a peer's agent, or a short loss of the link, does not mean that this node is needed.
+            None => self
+                .substitute_seen_at
+                .filter(|at| now < *at + MAX_PENDING_TIME),
+        };
         self.first_finding_at = continued(self.first_finding_at);
         let has_lasted =
             |since: Option<Instant>, period| since.is_some_and(|since| now >= since + period);
@@ -104,14 +114,14 @@ impl Verdict {
         let is_in_service = match self.reach {
             ServerReach::Adequate | ServerReach::Suspect => true,
             ServerReach::Lacking { .. } => {
-                let is_needed = *finding == Finding::Working && !fleet.has_substitute;
+                let is_needed = *finding == Finding::Working && fleet.has_substitute != Some(true);
                 is_needed || has_lasted(self.stable_since, STABLE_PERIOD)
             }
             ServerReach::Pending => {
                 let is_conclusive = *finding == Finding::Working
                     || (*finding == Finding::Alike
                         && has_lasted(self.first_finding_at, PEER_DISCOVERY_TIME));
-                let limit = match !fleet.is_up_to_date && fleet.has_substitute {
+                let limit = match !fleet.is_up_to_date && self.substitute_seen_at.is_some() {
                     true => MAX_CATCH_UP_TIME,
                     false => MAX_PENDING_TIME,
                 };
@@ -135,7 +145,7 @@ mod tests {
     const NORMAL: Circumstances = Circumstances {
         is_up_to_date: true,
         are_servers_settled: true,
-        has_substitute: true,
+        has_substitute: Some(true),
         has_serving_peer: true,
     };
 
@@ -206,7 +216,7 @@ mod tests {
             );
         }
         let alone = Circumstances {
-            has_substitute: false,
+            has_substitute: None,
             ..NORMAL
         };
         assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "~~~---+");
@@ -220,20 +230,37 @@ mod tests {
         // A restart does not return a node that still lacks servers to service.
         assert_eq!(run(NORMAL, "aXXXX"), "????-");
         assert_eq!(run(NORMAL, "nXXXX"), "????-");
-        let behind = Circumstances {
-            is_up_to_date: false,
-            ..NORMAL
-        };
-        assert_eq!(run(behind, &"w".repeat(61)), "?".repeat(60) + "+");
-        let needed = Circumstances {
-            has_substitute: false,
-            ..behind
-        };
-        assert_eq!(run(needed, &"w".repeat(16)), "?".repeat(15) + "+");
         let unsettled = Circumstances {
             are_servers_settled: false,
             ..NORMAL
         };
         assert_eq!(run(unsettled, &"w".repeat(16)), "?".repeat(15) + "+");
+    }
+
+    #[test]
+    fn outdated_node_waits_longer_unless_it_is_needed() {
+        // Each phase gives the evidence about substitutes until that second.
+        let seconds_pending = |phases: &[(u64, Option<bool>)]| {
+            let (mut verdict, start) = (Verdict::new(ServerReach::Pending), Instant::now());
+            (0..100).find(|&second| {
+                let phase = phases.iter().find(|(end, _)| second < *end).unwrap();
+                let fleet = Circumstances {
+                    is_up_to_date: false,
+                    has_substitute: phase.1,
+                    ..NORMAL
+                };
+                let now = start + Duration::from_secs(second);
+                verdict.observe(&Finding::Working, fleet, now);
+                verdict.reach != ServerReach::Pending
+            })
+        };
+        let (serving, failing, unknown) = (Some(true), Some(false), None);
+        assert_eq!(seconds_pending(&[(100, serving)]), Some(60));
+        assert_eq!(seconds_pending(&[(100, failing)]), Some(15));
+        assert_eq!(seconds_pending(&[(100, unknown)]), Some(15));
+        assert_eq!(seconds_pending(&[(20, serving), (100, failing)]), Some(20));
+        assert_eq!(seconds_pending(&[(21, serving), (100, unknown)]), Some(35));
+        let brief_gap = [(20, serving), (30, unknown), (100, serving)];
+        assert_eq!(seconds_pending(&brief_gap), Some(60));
     }
 }
