@@ -129,8 +129,7 @@ impl ChangeCheck {
     /// Takes the revisions after `revision` into account.
     fn compare_with_newest(&mut self, fleet: &Fleet, revision: Revision) -> Result<(), Failure> {
         let newest = fleet.revision(None)?;
-        // The history lists a revision just before it becomes the newest. Its parent has not overwritten it.
-        if newest.revision() == self.compared_with || newest.revision() < revision {
+        if newest.revision() <= self.compared_with {
             return Ok(());
         }
         let change = Change::load(fleet, revision);

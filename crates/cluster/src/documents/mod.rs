@@ -209,11 +209,20 @@ impl Documents {
     }
 
     /// Returns the headers of the revisions in the history, newest first.
+    ///
+    /// A revision reaches the store before it reaches [`Documents::watch`]. It is omitted until then, so the revision
+    /// that a caller reads afterwards is never older than a listed one.
     pub fn history(&self, kind: DocumentKind) -> Result<Vec<Header>, StoreError> {
         let records = self.store.history(kind)?;
+        let published = self
+            .watch(kind)
+            .borrow()
+            .as_deref()
+            .map(Document::revision_id);
         Ok(records
             .into_iter()
             .rev()
+            .skip_while(|record| Some(record.id) > published)
             .filter_map(|record| record.header)
             .collect())
     }

@@ -101,6 +101,22 @@ fn appended_history_survives_reopening() {
 }
 
 #[test]
+fn history_omits_a_stored_revision_until_it_is_published() {
+    let directory = tempfile::tempdir().unwrap();
+    let documents = open(&directory, HISTORY_LIMIT);
+    let first = append(&documents, 1, "one");
+    let second = child_of(Some(first.revision_id()), 1, "two");
+    let change = StoreChange {
+        put: Some(second.clone()),
+        ..documents.empty_change(KIND)
+    };
+    documents.commit(KIND, &change).unwrap();
+    assert_eq!(bodies(&documents), ["one"]);
+    documents.publish(KIND, second);
+    assert_eq!(bodies(&documents), ["two", "one"]);
+}
+
+#[test]
 fn history_length_is_bounded() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 3);
