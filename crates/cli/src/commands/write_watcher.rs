@@ -11,10 +11,12 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_api::v1::change_outcome::Kind;
 use hafleet_api::v1::get_change_outcome_request::Checks;
+use hafleet_model::Revision;
 use hafleet_model::spec::PartSelection;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::rollback::fetch_history;
 use super::trace;
 use super::write_output::{check_commit, format_write};
 use crate::client::{Client, into_message};
@@ -99,7 +101,7 @@ impl WriteWatcher {
             (None, false) => Checks::Health,
         };
         let request = v1::GetChangeOutcomeRequest {
-            revision: info.revision,
+            revision: info.revision.clone(),
             checks: checks.into(),
             accept: write.accept.clone(),
             down_before: self.down_before.clone(),
@@ -131,11 +133,10 @@ impl WriteWatcher {
         };
         // A node that runs a later revision counts as having applied this one, although it may have skipped it.
         if outcome.kind() == Kind::Applied
-            && let Some(latest) = fetch_status(client).await?.spec
-            && latest.digest == info.parent_digest
-            && latest.digest != info.digest
+            && (fetch_status(client).await?.spec).is_some_and(|latest| latest.digest != info.digest)
+            && let Some(rollback) = find_rollback(&info, &fetch_history(client).await?)
         {
-            let reason = format!("{} has restored the previous spec", latest.revision);
+            let reason = format!("{} has restored the previous spec", rollback.revision);
             return Ok(v1::ChangeOutcome::new(Kind::Superseded, reason));
         }
         let expired = format!(
@@ -151,6 +152,19 @@ impl WriteWatcher {
             false => outcome,
         })
     }
+}
+
+/// Returns the revision in `history`, which is newest first, that has restored the spec from before `change`. A
+/// rollback does not count if the change was applied again afterwards.
+fn find_rollback<'h>(
+    change: &v1::RevisionInfo,
+    history: &'h [v1::RevisionInfo],
+) -> Option<&'h v1::RevisionInfo> {
+    let number = |info: &v1::RevisionInfo| info.revision.parse::<Revision>().ok();
+    history
+        .iter()
+        .take_while(|later| number(later) > number(change) && later.digest != change.digest)
+        .find(|later| later.digest == change.parent_digest)
 }
 
 /// Prints the result of a write. With a `watcher`, also waits for its outcome.
@@ -390,6 +404,30 @@ pub(crate) async fn fetch_spec_text(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rollback_counts_until_the_change_is_applied_again() {
+        // Each letter is the spec of one revision. The second revision is the change.
+        let rollback_in = |specs: &str| {
+            let revisions = specs
+                .chars()
+                .zip(8..)
+                .map(|(spec, number)| v1::RevisionInfo {
+                    revision: format!("1.{number}"),
+                    digest: spec.to_string(),
+                    parent_digest: "a".to_owned(),
+                    ..v1::RevisionInfo::default()
+                });
+            let mut history: Vec<_> = revisions.collect();
+            let change = history[1].clone();
+            history.reverse();
+            find_rollback(&change, &history).map(|info| info.revision.clone())
+        };
+        assert_eq!(rollback_in("abc"), None);
+        assert_eq!(rollback_in("aba").unwrap(), "1.10");
+        assert_eq!(rollback_in("abac").unwrap(), "1.10");
+        assert_eq!(rollback_in("ababc"), None);
+    }
 
     #[test]
     fn stalled_analysis_is_not_a_success() {
