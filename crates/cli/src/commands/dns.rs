@@ -258,9 +258,7 @@ fn node_row(node: &v1::DnsNode) -> Vec<(String, Tone)> {
         Standing::InService => ("in service".to_owned(), Tone::Good),
         Standing::Draining => ("drained".to_owned(), Tone::Warning),
         Standing::Out => ("out of service".to_owned(), Tone::Bad),
-        Standing::Doubtful | Standing::Unspecified => {
-            ("uncertain (records unchanged)".to_owned(), Tone::Warning)
-        }
+        Standing::Doubtful | Standing::Unspecified => ("uncertain".to_owned(), Tone::Warning),
     };
     vec![plain(&node.id), state, plain(&node.reason)]
 }
