@@ -529,14 +529,19 @@ fn start_node_without_reloads() -> Fleet {
 #[ignore = "needs root"]
 fn wait_fails_if_the_change_is_rolled_back_before_its_reload() {
     let fleet = start_node_without_reloads();
-    fleet.apply_and_wait(1, &fleet.spec("first"));
-    let (client, second) = (fleet.client(), fleet.spec("second"));
-    let file = fleet.scratch().file("spec.yaml", &second);
+    let spec = |marker| fleet.spec(marker) + "files: {feed.txt: \"192.0.2.1\\n\"}\n";
+    fleet.apply_and_wait(1, &spec("first"));
+    let client = fleet.client();
+    let file = fleet.scratch().file("spec.yaml", &spec("second"));
+    let feed = fleet.scratch().file("feed.txt", "192.0.2.2\n");
+    let put = ["file", "put", "feed.txt", feed.to_str().unwrap(), "--feed"];
     let apply = ["apply", file.to_str().unwrap(), "--wait", "60s"];
     let waiting = "waiting for every live node";
     // The repeated command changes nothing, but waits for the same revision.
     let output = client.run_with_fault(&apply, waiting, || {
         let repeated = client.run_with_fault(&apply, waiting, || {
+            // The rollback keeps this update, so its result differs from every earlier revision.
+            client.run(&put).expect_code(0);
             client.run(&["rollback", "--yes"]).expect_code(0);
         });
         repeated.expect_failure(EXIT_FAILED, &["superseded"]);

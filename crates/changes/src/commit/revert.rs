@@ -142,6 +142,21 @@ impl Change {
             || (self.specs(specs)).is_none_or(|(before, after)| before.spec != after.spec);
         undone.is_ok_and(|undone| undone == text) && has_effect()
     }
+
+    /// Returns whether later revisions have overwritten this change, at least in part with the values from before it.
+    pub(crate) fn is_undone_by(self, specs: &SpecCache, current: &Document) -> bool {
+        let (text, base) = (current.body(), current.revision());
+        if !self.is_overwritten_by(specs, current) {
+            return false;
+        }
+        let inverse = Self {
+            before: self.after,
+            after: self.before,
+            ..self
+        };
+        let redone = inverse.undo_text(specs, text, "", base, &mut Attachments::default());
+        redone.is_ok_and(|redone| redone != text)
+    }
 }
 
 /// Returns the start of the comment of the revision that reverts `revision`.

@@ -27,6 +27,7 @@ use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
 use hafleet_state::{Author, now_ms};
 use tonic::{Request, Response};
 
+use crate::commit::revert::{Change, overwritten_outcome};
 use crate::parts;
 use crate::rollout::Rollouts;
 use crate::rollout::assessment::{Criteria, Depth, combine_analyses};
@@ -222,6 +223,15 @@ pub async fn change_outcome(
     } else {
         ChangeOutcome::new(OutcomeKind::Applied, "")
     };
+    // A node that runs a later revision counts as having applied this one, although it may have skipped it.
+    let newest = fleet.revision(None)?;
+    if outcome.kind == OutcomeKind::Applied
+        && newest.revision() > revision
+        && Change::load(fleet, revision)
+            .is_ok_and(|change| change.is_undone_by(&fleet.specs, &newest))
+    {
+        return Ok(Response::new(overwritten_outcome(fleet, revision)?.into()));
+    }
     Ok(Response::new(outcome.into()))
 }
 

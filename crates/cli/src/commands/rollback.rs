@@ -161,7 +161,7 @@ async fn warn_of_kept_parts(client: &mut Client, plan: &v1::RollbackPlan) {
     }
 }
 
-pub(super) async fn fetch_history(client: &mut Client) -> Result<Vec<v1::RevisionInfo>, Failure> {
+async fn fetch_history(client: &mut Client) -> Result<Vec<v1::RevisionInfo>, Failure> {
     let request = client.request(v1::ListSpecHistoryRequest::default());
     Ok(into_message(client.admin.list_spec_history(request).await)?.revisions)
 }

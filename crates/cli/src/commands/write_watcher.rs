@@ -11,12 +11,10 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_api::v1::change_outcome::Kind;
 use hafleet_api::v1::get_change_outcome_request::Checks;
-use hafleet_model::Revision;
 use hafleet_model::spec::PartSelection;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::rollback::fetch_history;
 use super::trace;
 use super::write_output::{check_commit, format_write};
 use crate::client::{Client, into_message};
@@ -101,7 +99,7 @@ impl WriteWatcher {
             (None, false) => Checks::Health,
         };
         let request = v1::GetChangeOutcomeRequest {
-            revision: info.revision.clone(),
+            revision: info.revision,
             checks: checks.into(),
             accept: write.accept.clone(),
             down_before: self.down_before.clone(),
@@ -127,18 +125,14 @@ impl WriteWatcher {
         {
             return Ok(v1::ChangeOutcome::new(Kind::Failed, rejection));
         }
-        let outcome = match checks == Checks::Unspecified && !write.rollback_on_failure {
-            true => v1::ChangeOutcome::new(Kind::Applied, ""),
-            false => poll_outcome(client, &request, deadline).await?,
-        };
-        // A node that runs a later revision counts as having applied this one, although it may have skipped it.
-        if outcome.kind() == Kind::Applied
-            && (fetch_status(client).await?.spec).is_some_and(|latest| latest.digest != info.digest)
-            && let Some(rollback) = find_rollback(&info, &fetch_history(client).await?)
+        // Only the leader can tell whether a later revision has undone this one.
+        if checks == Checks::Unspecified
+            && !write.rollback_on_failure
+            && (fetch_status(client).await?.spec).is_none_or(|latest| latest.digest == info.digest)
         {
-            let reason = format!("{} has restored the previous spec", rollback.revision);
-            return Ok(v1::ChangeOutcome::new(Kind::Superseded, reason));
+            return Ok(v1::ChangeOutcome::new(Kind::Applied, ""));
         }
+        let outcome = poll_outcome(client, &request, deadline).await?;
         let expired = format!(
             "--wait expired before the analysis ended: {}",
             outcome.reason
@@ -152,19 +146,6 @@ impl WriteWatcher {
             false => outcome,
         })
     }
-}
-
-/// Returns the revision in `history`, which is newest first, that has restored the spec from before `change`. A
-/// rollback does not count if the change was applied again afterwards.
-fn find_rollback<'h>(
-    change: &v1::RevisionInfo,
-    history: &'h [v1::RevisionInfo],
-) -> Option<&'h v1::RevisionInfo> {
-    let number = |info: &v1::RevisionInfo| info.revision.parse::<Revision>().ok();
-    history
-        .iter()
-        .take_while(|later| number(later) > number(change) && later.digest != change.digest)
-        .find(|later| later.digest == change.parent_digest)
 }
 
 /// Prints the result of a write. With a `watcher`, also waits for its outcome.
@@ -404,30 +385,6 @@ pub(crate) async fn fetch_spec_text(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn rollback_counts_until_the_change_is_applied_again() {
-        // Each letter is the spec of one revision. The second revision is the change.
-        let rollback_in = |specs: &str| {
-            let revisions = specs
-                .chars()
-                .zip(8..)
-                .map(|(spec, number)| v1::RevisionInfo {
-                    revision: format!("1.{number}"),
-                    digest: spec.to_string(),
-                    parent_digest: "a".to_owned(),
-                    ..v1::RevisionInfo::default()
-                });
-            let mut history: Vec<_> = revisions.collect();
-            let change = history[1].clone();
-            history.reverse();
-            find_rollback(&change, &history).map(|info| info.revision.clone())
-        };
-        assert_eq!(rollback_in("abc"), None);
-        assert_eq!(rollback_in("aba").unwrap(), "1.10");
-        assert_eq!(rollback_in("abac").unwrap(), "1.10");
-        assert_eq!(rollback_in("ababc"), None);
-    }
 
     #[test]
     fn stalled_analysis_is_not_a_success() {
