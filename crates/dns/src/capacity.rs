@@ -134,6 +134,7 @@ mod tests {
             is_live: true,
             is_serving: true,
             lacks_servers: false,
+            is_behind: false,
             has_spec: true,
             is_drained: false,
             is_leaving: false,

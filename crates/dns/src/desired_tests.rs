@@ -25,6 +25,7 @@ fn node(last_octet: u8) -> NodeObservation {
         is_live: true,
         is_serving: true,
         lacks_servers: false,
+        is_behind: false,
         has_spec: true,
         is_drained: false,
         is_leaving: false,

@@ -20,6 +20,8 @@ pub struct NodeObservation {
     pub is_serving: bool,
     /// Whether HAProxy has no server up in most of the backends in which other nodes have one.
     pub lacks_servers: bool,
+    /// Whether the agent has not caught up with the fleet's spec and servers since it started.
+    pub is_behind: bool,
     pub has_spec: bool,
     pub is_drained: bool,
     /// Whether the node counts as drained because it is stopping or was removed. Such a node is never given new clients.
@@ -47,8 +49,8 @@ pub enum PublicationState {
     Draining,
     /// The node is not published, for the given reason.
     OutOfService(&'static str),
-    /// The node's health is unknown, for the given reason. The node is not removed from DNS, and is added only to
-    /// replace a node that is down.
+    /// The node's health is unknown, for the given reason. The node is added to DNS only to replace a node that is
+    /// down, and is removed only if it is [behind](NodeObservation::is_behind) and not needed.
     Uncertain(&'static str),
 }
 
@@ -104,7 +106,8 @@ pub struct NodeSelection {
 /// The selection fails open (invariant I8), because a node that may be down is better for clients than no node. If
 /// removals would leave fewer than `min_published` nodes (at least 1), all previous nodes stay published, except those
 /// that have left the fleet. To reach that minimum, a live node that has not confirmed its servers is preferred to one
-/// that is down. At most half of the nodes are removed for a lack of servers, so that the others are not overloaded.
+/// that is down. If it is behind, it stays only until enough nodes are in service. At most half of the nodes are
+/// removed for a lack of servers, so that the others are not overloaded.
 ///
 /// A drained node that can serve stays published until another node is known to serve, and returns if all published
 /// nodes fail.
@@ -126,7 +129,15 @@ pub fn select_nodes(
     let mut published = nodes_where(|state| *state == PublicationState::InService);
     let has_node_in_service = !published.is_empty();
     let uncertain = nodes_where(|state| matches!(state, PublicationState::Uncertain(_)));
-    published.extend(uncertain.intersection(previous).cloned());
+    let minimum = min_published.max(1) as usize;
+    let is_short = published.len() < minimum;
+    let keeps_place = |id: &&NodeId| is_short || !nodes[*id].is_behind;
+    published.extend(
+        uncertain
+            .intersection(previous)
+            .filter(keeps_place)
+            .cloned(),
+    );
     let lacking = nodes_where(|state| *state == NO_SERVERS);
     let is_last_resort = |id: &NodeId| {
         let node = &nodes[id];
@@ -159,7 +170,6 @@ pub fn select_nodes(
         });
         published.extend(kept);
     }
-    let minimum = min_published.max(1) as usize;
     let down = nodes_where(|state| {
         matches!(state, PublicationState::OutOfService(_)) && *state != NO_SERVERS
     });

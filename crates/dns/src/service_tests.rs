@@ -13,6 +13,7 @@ fn healthy() -> NodeObservation {
         is_live: true,
         is_serving: true,
         lacks_servers: false,
+        is_behind: false,
         has_spec: true,
         is_drained: false,
         is_leaving: false,
@@ -126,6 +127,24 @@ fn unconfirmed_node_is_added_only_to_replace_a_dead_one() {
     assert_eq!(published(dead(), 2), ids("a c"));
     assert_eq!(published(dead(), 1), ids("a"));
     assert_eq!(published(healthy(), 3), ids("a b"));
+}
+
+#[test]
+fn node_that_is_behind_stays_only_while_it_is_needed() {
+    let starting = |is_behind| NodeObservation {
+        is_serving: false,
+        is_behind,
+        probe: Some(ProbeResult::Inconclusive),
+        ..healthy()
+    };
+    let published = |second, third| {
+        let nodes = fleet(&[("a", healthy()), ("b", second), ("c", third)]);
+        select_nodes(&nodes, &ids("a c"), 2).published
+    };
+    assert_eq!(published(dead(), starting(true)), ids("a c"));
+    assert_eq!(published(starting(false), starting(true)), ids("a c"));
+    assert_eq!(published(healthy(), starting(true)), ids("a b"));
+    assert_eq!(published(healthy(), starting(false)), ids("a b c"));
 }
 
 #[test]

@@ -203,6 +203,7 @@ fn node_observations(
             is_live,
             is_serving: true,
             lacks_servers: false,
+            is_behind: false,
             has_spec: true,
             is_drained: false,
             is_leaving: false,

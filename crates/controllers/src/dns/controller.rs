@@ -23,11 +23,11 @@ use hafleet_model::spec::{NodeAddress, Publication};
 use hafleet_model::{Document, DocumentKind, NodeId, RevisionId, Term};
 use hafleet_state::{Fleet, LeaderTask, Outcome, Schedule, watch_for};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::listeners::Listeners;
 use super::requests::{DnsHandle, DnsRequest, DnsRequestError, Reply};
-use super::service_state::{ServiceState, drained_nodes};
+use super::service_state::{BehindSince, ServiceState, drained_nodes};
 use super::status::{list_response, name_conditions};
 use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
@@ -79,6 +79,7 @@ struct TermState {
     publication: Publication,
     /// The HAProxy ports to probe.
     listeners: Listeners,
+    behind_since: BehindSince,
     /// The highest term that `report_rival` has passed to the leader election.
     reported_term: Option<Term>,
 }
@@ -133,6 +134,7 @@ impl DnsController {
                 is_on_hold: false,
                 publication: Publication::default(),
                 listeners: Listeners::default(),
+                behind_since: BehindSince::default(),
                 reported_term: None,
             });
         }
@@ -205,10 +207,11 @@ impl DnsController {
 
     async fn publication_input(
         &self,
-        term_state: &TermState,
+        term_state: &mut TermState,
         state: &ServiceState,
     ) -> PublicationInput {
-        let nodes = self.observe_nodes(term_state, state).await;
+        let mut nodes = self.observe_nodes(term_state, state).await;
+        term_state.behind_since.confirm(&mut nodes, Instant::now());
         PublicationInput {
             claimant: Claimant {
                 fleet: self.fleet.name.clone(),
@@ -236,7 +239,7 @@ impl DnsController {
         if !term_state.is_confirmed && !has_no_records {
             term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
         }
-        let input = self.publication_input(&term_state, state).await;
+        let input = self.publication_input(&mut term_state, state).await;
         let is_quorum_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
 
         let mut plan_replies = Vec::new();

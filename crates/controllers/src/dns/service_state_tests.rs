@@ -195,6 +195,38 @@ fn node_is_published_only_once_its_servers_are_adequate() {
 }
 
 #[test]
+fn starting_node_is_behind_once_it_has_failed_to_catch_up() {
+    let (mut behind_since, start) = (BehindSince::default(), Instant::now());
+    let revision = |sequence| Revision::new(Term(1), sequence);
+    let applied = |sequence| ApplyState::Applied {
+        revision: revision(sequence),
+        change: hafleet_model::report::ApplyMethod::Start,
+    };
+    let mut is_behind = |second, reach, apply| {
+        let mut node = member("a", Liveness::Live);
+        let report = Arc::make_mut(&mut node.report);
+        (report.server_reach, report.apply) = (reach, apply);
+        let (revision, digest) = (revision(2), hafleet_model::Digest::of(b"spec"));
+        let stored = hafleet_model::RevisionId { revision, digest };
+        report.stored_revisions.insert(DocumentKind::Spec, stored);
+        let nodes = leader_state(vec![node]).nodes.into_iter();
+        let mut nodes = nodes.map(|(id, node)| (id, node.observation)).collect();
+        behind_since.confirm(&mut nodes, start + Duration::from_secs(second));
+        nodes.values().any(|node| node.is_behind)
+    };
+    let applying = || ApplyState::Applying {
+        revision: revision(2),
+    };
+    assert!(!is_behind(0, ServerReach::Pending, ApplyState::Waiting));
+    assert!(!is_behind(6, ServerReach::Pending, applied(1)));
+    assert!(!is_behind(10, ServerReach::Pending, applying()));
+    assert!(is_behind(11, ServerReach::Pending, applying()));
+    assert!(!is_behind(12, ServerReach::Pending, applied(2)));
+    assert!(!is_behind(13, ServerReach::Adequate, applying()));
+    assert!(!is_behind(20, ServerReach::Adequate, applying()));
+}
+
+#[test]
 fn healthy_drained_node_is_draining() {
     let state = leader_state(vec![member("drained", Liveness::Live)]);
     assert_eq!(

@@ -180,6 +180,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
         is_live: is_up,
         is_serving: is_up,
         lacks_servers: false,
+        is_behind: false,
         has_spec: true,
         is_drained: false,
         is_leaving: false,

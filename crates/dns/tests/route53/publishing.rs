@@ -37,6 +37,7 @@ pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeObservation {
         is_live: is_up,
         is_serving: is_up,
         lacks_servers: false,
+        is_behind: false,
         has_spec: true,
         is_drained: false,
         is_leaving: false,

@@ -149,6 +149,7 @@ fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
             is_live: is_up,
             is_serving: is_up,
             lacks_servers: false,
+            is_behind: false,
             has_spec: true,
             is_drained: false,
             is_leaving: false,
