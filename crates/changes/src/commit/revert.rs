@@ -144,7 +144,7 @@ impl Change {
     }
 
     /// Returns whether later revisions have overwritten this change, at least in part with the values from before it.
-    pub(crate) fn is_undone_by(self, specs: &SpecCache, current: &Document) -> bool {
+    pub(crate) fn was_undone_by(self, specs: &SpecCache, current: &Document) -> bool {
         let (text, base) = (current.body(), current.revision());
         if !self.is_overwritten_by(specs, current) {
             return false;

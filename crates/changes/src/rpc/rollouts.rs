@@ -228,7 +228,7 @@ pub async fn change_outcome(
     if outcome.kind == OutcomeKind::Applied
         && newest.revision() > revision
         && Change::load(fleet, revision)
-            .is_ok_and(|change| change.is_undone_by(&fleet.specs, &newest))
+            .is_ok_and(|change| change.was_undone_by(&fleet.specs, &newest))
     {
         return Ok(Response::new(overwritten_outcome(fleet, revision)?.into()));
     }
