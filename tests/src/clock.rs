@@ -26,6 +26,13 @@ pub fn enable(settings: &mut AgentSettings) {
     settings.environment.extend(environment);
 }
 
+/// Leaves HAProxy on the host's clock. A forward step can expire all timeouts in HAProxy 2.6, which fails any request in
+/// flight. The soak test steps HAProxy's clock too, and allows for that.
+pub fn exclude_haproxy(settings: &mut AgentSettings) {
+    let (name, value) = ("FAKETIME_SKIP_CMDS".to_owned(), "haproxy".to_owned());
+    settings.environment.insert(name, value);
+}
+
 /// Writes an offset of `seconds` to `file`. Returns the environment variables that make a process use that file.
 pub fn env_with_offset(file: &Path, seconds: i64) -> BTreeMap<String, String> {
     write_offset(file, seconds);

@@ -39,7 +39,8 @@ pub struct FaultRunner {
 impl FaultRunner {
     /// Starts three nodes that support disk and clock faults, and applies an initial spec.
     pub fn start() -> Self {
-        Self::new(Fleet::builder().breakable_machines().start())
+        let machines = Fleet::builder().breakable_machines();
+        Self::new(machines.settings(crate::clock::exclude_haproxy).start())
     }
 
     /// Applies an initial spec and waits until `fleet` has settled.
