@@ -1,6 +1,7 @@
 //! Overrides, such as drains and weights, take effect on all nodes without a reload, survive restarts, and expire.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
 use hafleet_tests::agent::AgentSettings;
@@ -10,7 +11,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
 use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
-use hafleet_tests::{CommandOutput, Fleet, wait_for};
+use hafleet_tests::{CommandOutput, Fleet, repeat_for, wait_for, wait_until};
 
 use crate::{EXIT_INVALID, EXIT_REFUSED};
 
@@ -380,6 +381,29 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
     // Despite the skew, all nodes agree that the 12-second override has expired and the one-hour override has not.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     assert_served_from(&fleet, &servers[1..]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn override_survives_a_restart_of_an_isolated_node_whose_clock_has_jumped() {
+    let (fleet, servers) = start_fleet_with(clock::enable);
+    let (leader, skewed) = (fleet.wait_leader(), fleet.wait_follower());
+    apply_server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
+    assert_served_from(&fleet, &servers[1..]);
+    fleet.partition(skewed);
+    clock::set_offset(fleet.node(skewed).settings(), TWO_HOURS_IN_SECONDS);
+    fleet.restart_agent(skewed);
+    wait_until("the node leads on its own", FLEET_TIMEOUT, || {
+        let leadership = fleet
+            .status_of(skewed)
+            .ok()
+            .and_then(|status| status.leadership);
+        leadership.is_some_and(|leadership| leadership.leader == fleet.node(skewed).id())
+    });
+    repeat_for(Instant::now(), Duration::from_secs(3), || {
+        let responding = fleet.responding_servers(skewed, 6).unwrap();
+        assert!(!responding.contains("s8101"), "{responding:?}");
+    });
 }
 
 #[test]

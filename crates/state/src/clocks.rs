@@ -1,6 +1,6 @@
 //! Detects clock skew, and maintains the expiry clocks. The overrides and the blocklist each have an *expiry clock*,
-//! which decides when their entries expire (see `documents::writer_clock`). This module passes the leader's current
-//! time to those clocks. A node that receives a document late needs that time to work out how old the document is.
+//! which decides when their entries expire (see `documents::writer_clock`). This module passes the current time
+//! to those clocks. A node that receives a document late needs that time to work out how old the document is.
 //!
 //! Agents never order events by wall clocks, but they still report skew. Skew affects certificate expiry and log
 //! correlation, and AWS and DNS servers reject requests whose timestamps are minutes off.
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_cluster::View;
+use hafleet_cluster::{Liveness, View};
 use hafleet_model::report::ClockOffset;
 use hafleet_model::{Document, DocumentKind, NodeId};
 use http::{HeaderValue, header};
@@ -70,25 +70,36 @@ impl ClockLoop {
         }
     }
 
-    /// Synchronizes the expiry clocks with `leader`'s time, and gossips any significant skew.
+    /// Gossips any significant skew from `leader`, and synchronizes the expiry clocks.
+    ///
+    /// One clock that has jumped forward must not expire all entries, so the earlier of two nodes' times counts.
     async fn sync_with_leader(&mut self, leader: NodeId) -> Result<(), String> {
-        let ahead_ms = self.measure_skew(&leader).await?;
-        let leader_ms = now_ms().saturating_sub(ahead_ms);
-        self.fleet.overrides.sync_clock(leader_ms);
-        self.fleet.blocks.sync_clock(leader_ms);
-        self.publish(ClockOffset::if_significant(leader, ahead_ms / 1_000));
+        let ahead_ms = if leader == self.fleet.node {
+            self.publish(None);
+            let view = self.fleet.view();
+            let mut peers = view.live_peers();
+            match peers.find(|peer| peer.liveness == Liveness::Live) {
+                Some(peer) => self.measure_skew(&peer.report.id).await?,
+                None if view.known_count() == 1 => 0,
+                None => return Ok(()),
+            }
+        } else {
+            let ahead_ms = self.measure_skew(&leader).await?;
+            self.publish(ClockOffset::if_significant(leader, ahead_ms / 1_000));
+            ahead_ms
+        };
+        let confirmed_ms = now_ms().saturating_sub(ahead_ms.max(0));
+        self.fleet.overrides.sync_clock(confirmed_ms);
+        self.fleet.blocks.sync_clock(confirmed_ms);
         Ok(())
     }
 
-    /// Returns how far this node's clock is ahead of `leader`'s, in milliseconds.
-    async fn measure_skew(&self, leader: &NodeId) -> Result<i64, String> {
-        if *leader == self.fleet.node {
-            return Ok(0);
-        }
-        let channel = self.fleet.cluster.channel(leader);
+    /// Returns how far this node's clock is ahead of `peer`'s, in milliseconds.
+    async fn measure_skew(&self, peer: &NodeId) -> Result<i64, String> {
+        let channel = self.fleet.cluster.channel(peer);
         let channel = channel.map_err(|error| error.to_string())?;
-        let leader_ms = query_time(channel).await?;
-        Ok(now_ms().saturating_sub(leader_ms))
+        let peer_ms = query_time(channel).await?;
+        Ok(now_ms().saturating_sub(peer_ms))
     }
 
     fn save_clocks(&self) -> std::io::Result<()> {
@@ -149,8 +160,8 @@ impl Reconcile for ClockLoop {
             ));
         }
         comparison.unwrap_or_else(|reason| {
-            tracing::debug!(reason, "cannot query the leader's clock");
-            Outcome::defer(RETRY_DELAY, "waiting for the leader's time")
+            tracing::debug!(reason, "cannot query another node's clock");
+            Outcome::defer(RETRY_DELAY, "waiting for another node's time")
         })
     }
 

@@ -4,7 +4,7 @@
 //! When a node stores the document, the clock starts at the document's write time. It then advances with the node's
 //! monotonic clock. Expiry is thus unaffected by skew between the node and the leader, and by later wall-clock jumps.
 //!
-//! A node that was offline receives the document late, but does not know how late until it has queried the leader's
+//! A node that was offline receives the document late, but does not know how late until it has queried another node's
 //! time. Until then, the node assumes that the document is new, so entries may briefly outlive their expiry time.
 
 use std::time::Duration;
