@@ -22,11 +22,11 @@ use crate::acme::MockCa;
 use crate::aws::MockAws;
 use crate::certificate::TestCertificate;
 use crate::fault_runner::FaultRunner;
-use crate::fleet::Fleet;
+use crate::fleet::{FLEET_TIMEOUT, Fleet};
 use crate::host::repository_root;
 use crate::knot::{Knot, TSIG_SECRET};
 use crate::namespace::NamespaceRuntime;
-use crate::{clock, disk};
+use crate::{clock, disk, wait_for};
 
 const NEWEST_HAPROXY: &str = ".tools/haproxy/3.4/bin/haproxy";
 
@@ -158,17 +158,18 @@ impl World {
                 .run(&["apply", &directory])
                 .expect_code(0);
         }
+        // `block add` fails if a node is still reloading, which can take seconds on a busy machine.
+        let block = |target: &[&str]| {
+            wait_for("all nodes apply the block", FLEET_TIMEOUT, || {
+                let output = fleet.client().run(&[&["block", "add"], target].concat());
+                (output.code == Some(0)).then_some(()).ok_or(output)
+            });
+        };
         if self.plan.has(Feature::Blocks) {
-            fleet
-                .client()
-                .run(&["block", "add", &BLOCKED_CLIENT.to_string()])
-                .expect_code(0);
+            block(&[&BLOCKED_CLIENT.to_string()]);
         }
         if self.plan.has(Feature::UserAgentBlocks) {
-            fleet
-                .client()
-                .run(&["block", "add", "--user-agent", SCRAPER_PATH])
-                .expect_code(0);
+            block(&["--user-agent", SCRAPER_PATH]);
         }
         if self.plan.has(Feature::Maintenance) {
             fleet
