@@ -34,7 +34,7 @@ use crate::time::now_ms;
 /// clocks to disk. If the agent is killed, the saved clocks are therefore at most one interval behind.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
-/// The timeout for querying the leader's time. The time in a slower response would be too inaccurate to use.
+/// The timeout for querying another node's time. The time in a slower response would be too inaccurate to use.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before querying the leader again if it did not respond. A newly elected leader may not respond yet.

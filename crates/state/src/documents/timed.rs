@@ -86,7 +86,8 @@ impl<T: Expiring> Replicated<Timed<T>> {
         self.newest().unexpired()
     }
 
-    /// Advances the expiry clock to the leader's time, because the revision may have reached this node late.
+    /// Advances the expiry clock, because the revision may have reached this node late. `leader_ms` is the leader's
+    /// time, or a second node's if that is earlier.
     pub fn sync_clock(&self, leader_ms: i64) {
         self.cached().clock.sync_with_leader(leader_ms);
     }
