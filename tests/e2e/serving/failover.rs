@@ -1,5 +1,6 @@
 //! VIPs, Elastic IPs, DNS records, drains and rollouts while some nodes cannot serve.
 
+use std::cmp::Reverse;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
@@ -14,13 +15,14 @@ use hafleet_tests::serving::{
 };
 use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 use hafleet_tests::{CommandOutput, Fleet, repeat_for, wait_for, wait_until};
+use rustix::process::Signal;
 
 use super::{
     CONDITION_OFF, FAST_CHECK, STABLE_PERIOD, UNAVAILABLE, enable_http, get_from_agent,
     wait_cannot_serve, wait_readiness, wait_result,
 };
 use crate::EXIT_FAILED;
-use crate::vips::check_failover_order;
+use crate::vips::{check_failover_order, rank_of};
 
 /// Long enough for the health checks, and then the fleet, to react to a fault.
 const REACTION_TIME: Duration = Duration::from_secs(10);
@@ -388,6 +390,42 @@ fn drain_moves_its_vip_once_and_no_other_vip() {
             "round {round}: {vips:?} were on {holders:?}"
         );
     }
+}
+
+/// A change of priority restarts a standby's takeover timer, so that the VIP may first move to the wrong node.
+#[test]
+#[ignore = "needs root"]
+fn vip_of_a_hung_haproxy_moves_once_to_the_first_standby() {
+    let spec = checked_spec("first", FAST_CHECK);
+    let (fixture, _servers) = ServingFleet::start(&spec, 1, enable_http);
+    let fleet = fixture.fleet();
+    // A long interval lets the standbys learn of the fault before their timers expire.
+    let slow_vip = format!("{VIP}, advert_interval: 2s}}");
+    let slow_spec = (fixture.complete(&spec)).replace(&format!("{VIP}}}"), &slow_vip);
+    fleet.apply_and_wait(1, &slow_spec);
+    let holder = wait_for("all nodes are ranked", FLEET_TIMEOUT, || {
+        check_failover_order(fleet, VIP.into(), &fleet.node_numbers())
+    });
+    pause(SETTLE_TIME);
+    let rank = |number: &usize| rank_of(fleet, *number, VIP.into());
+    let mut standbys = fleet.all_except(&[holder]);
+    standbys.sort_by_key(|number| Reverse(rank(number)));
+    let ranks = || standbys.iter().map(rank).collect::<Vec<_>>();
+    let ranks_before = ranks();
+
+    let moves = fixture.moves_during(|| {
+        let haproxy = fleet.node(holder).wait_single_haproxy();
+        haproxy.signal(Signal::STOP);
+        wait_until("the VIP moves", FLEET_TIMEOUT, || {
+            let current = ranks();
+            let has_moved = fleet.holders_of(VIP.into()) != [holder];
+            assert!(has_moved || current == ranks_before, "{current:?}");
+            has_moved
+        });
+        fixture.wait_served_on(VIP, &standbys[..1]);
+        pause(SETTLE_TIME);
+    });
+    assert_eq!(moves.vips, 1);
 }
 
 /// A stalled reload stands in for a machine that is slow after its boot.

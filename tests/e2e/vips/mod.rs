@@ -51,6 +51,14 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) ->
     })
 }
 
+/// Returns the rank of node `number`, if it is in the failover order of `address`. The agent writes the rank to a file
+/// that keepalived adds to its priority.
+pub(crate) fn rank_of(fleet: &Fleet, number: usize, address: IpAddr) -> Option<u8> {
+    let data_dir = fleet.node(number).settings().data_dir();
+    let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
+    text.ok()?.trim().parse().ok().filter(|rank| *rank > 0)
+}
+
 /// Checks that the nodes `numbers` agree on the failover order of `address`: each node has a different VRRP priority,
 /// and the node with the highest priority is the only holder. Returns that node's number.
 pub(crate) fn check_failover_order(
@@ -58,15 +66,9 @@ pub(crate) fn check_failover_order(
     address: IpAddr,
     numbers: &[usize],
 ) -> Result<usize, String> {
-    // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
-    let priority_of = |number: usize| {
-        let data_dir = fleet.node(number).settings().data_dir();
-        let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
-        text.ok()?.trim().parse::<u8>().ok().filter(|p| *p > 0)
-    };
     let mut by_priority = BTreeMap::<u8, usize>::new();
     for &number in numbers {
-        if let Some(priority) = priority_of(number) {
+        if let Some(priority) = rank_of(fleet, number, address) {
             by_priority.insert(priority, number);
         }
     }

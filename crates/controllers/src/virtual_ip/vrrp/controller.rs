@@ -425,7 +425,12 @@ impl VrrpController {
                 _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
-                    Rank::InService(order.nodes.iter().position(|node| *node == self.fleet.node))
+                    // A failed holder keeps the first position until the VIP has moved, so that no standby's priority
+                    // changes. keepalived would restart that standby's takeover timer, and the next one would get the
+                    // VIP for a moment.
+                    let has_failed_holder = holder.is_some_and(|holder| has_failed(view, holder));
+                    let position = order.nodes.iter().position(|node| *node == self.fleet.node);
+                    Rank::InService(position.map(|index| index + usize::from(has_failed_holder)))
                 }
                 _ => continue,
             };
@@ -509,6 +514,13 @@ impl Reconcile for VrrpController {
             Ok(()) => Outcome::Done,
         }
     }
+}
+
+/// Returns whether `node` has a fault that makes it release its VIPs at once, without [`Rank::HandingOver`].
+fn has_failed(view: &View, node: &NodeId) -> bool {
+    let member = view.member(node);
+    let fault = member.and_then(|member| member.report.serving_fault());
+    fault.is_some_and(|fault| fault.is_certain() && !matches!(fault, ServingFault::Lacking(_)))
 }
 
 fn is_led_by_serving_node(
