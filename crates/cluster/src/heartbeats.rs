@@ -60,7 +60,9 @@ impl HeartbeatMonitor {
         });
         self.active_at = Some(now);
         if gap > self.interval {
-            self.last_heartbeats.clear();
+            for last in self.last_heartbeats.values_mut() {
+                (last.arrived_at, last.has_advanced) = (now, false);
+            }
         }
     }
 
@@ -207,6 +209,17 @@ mod tests {
         assert!(observe("1", true));
         assert!(observe("1", false));
         assert!(!observe("2", false));
+    }
+
+    #[test]
+    fn local_stall_does_not_hide_a_broken_link() {
+        let Fixture { mut monitor, start } = Fixture::new();
+        let id = ChitchatId::new("a", 1, "10.0.0.1:1".parse().unwrap());
+        let heartbeats = || [(&id, Heartbeat::default())].into_iter();
+        monitor.record(heartbeats(), start);
+        assert!(monitor.may_have_exited(&id, true));
+        monitor.record(heartbeats(), start + INTERVAL * 2);
+        assert!(monitor.may_have_exited(&id, false));
     }
 
     #[test]
