@@ -86,10 +86,10 @@ impl<T: Expiring> Replicated<Timed<T>> {
         self.newest().unexpired()
     }
 
-    /// Advances the expiry clock, because the revision may have reached this node late. `leader_ms` is the leader's
+    /// Advances the expiry clock, because the revision may have reached this node late. `fleet_ms` is the leader's
     /// time, or a second node's if that is earlier.
-    pub fn sync_clock(&self, leader_ms: i64) {
-        self.cached().clock.sync_with_leader(leader_ms);
+    pub fn sync_clock(&self, fleet_ms: i64) {
+        self.cached().clock.sync(fleet_ms);
     }
 
     /// Saves the clock for the agent's next run, if any entry has an expiry time.

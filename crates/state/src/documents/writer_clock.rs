@@ -74,16 +74,16 @@ impl WriterClock {
             .checked_add(Duration::from_millis(offset_ms))
     }
 
-    /// Advances the clock to the leader's time `leader_ms`. This adds the time that passed before the document arrived,
+    /// Advances the clock to the fleet's time `fleet_ms`. This adds the time that passed before the document arrived,
     /// or while the agent was down. Only the first call has an effect.
     ///
-    /// After a restart, there are two estimates of the missed time: one from `leader_ms`, and the local `downtime_ms`.
+    /// After a restart, there are two estimates of the missed time: one from `fleet_ms`, and the local `downtime_ms`.
     /// The smaller one is used, because either node's wall clock may have jumped forward.
-    pub(crate) fn sync_with_leader(&mut self, leader_ms: i64) {
+    pub(crate) fn sync(&mut self, fleet_ms: i64) {
         if self.is_synced {
             return;
         }
-        let missed_ms = leader_ms.saturating_sub(self.now_ms());
+        let missed_ms = fleet_ms.saturating_sub(self.now_ms());
         let missed_ms = self
             .downtime_ms
             .map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));

@@ -40,10 +40,10 @@ async fn clock_ignores_local_skew_and_syncs_only_once() {
     let mut clock = WriterClock::for_document(&document(), None, two_hours_ahead);
     assert_eq!(clock.now_ms(), WRITTEN_AT);
     advance_minutes(10).await;
-    clock.sync_with_leader(WRITTEN_AT + 10 * MINUTE);
+    clock.sync(WRITTEN_AT + 10 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
     // A second sync is ignored, so a new leader or a jump of the leader's clock cannot change when overrides expire.
-    clock.sync_with_leader(WRITTEN_AT + 500 * MINUTE);
+    clock.sync(WRITTEN_AT + 500 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 10 * MINUTE);
     let expiry = clock.instant_at(WRITTEN_AT + 60 * MINUTE).unwrap();
     assert_eq!(expiry, Instant::now() + Duration::from_secs(50 * 60));
@@ -53,11 +53,11 @@ async fn clock_ignores_local_skew_and_syncs_only_once() {
 async fn leader_clock_determines_the_age_of_a_late_document() {
     let mut clock = WriterClock::for_document(&document(), None, 0);
     advance_minutes(1).await;
-    clock.sync_with_leader(WRITTEN_AT + 45 * MINUTE);
+    clock.sync(WRITTEN_AT + 45 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT + 45 * MINUTE);
     // A leader whose clock is behind cannot reduce the document's age.
     let mut clock = WriterClock::for_document(&document(), None, 0);
-    clock.sync_with_leader(WRITTEN_AT - 45 * MINUTE);
+    clock.sync(WRITTEN_AT - 45 * MINUTE);
     assert_eq!(clock.now_ms(), WRITTEN_AT);
 }
 
@@ -87,7 +87,7 @@ async fn downtime_is_the_smaller_of_the_local_and_leader_estimates() {
         .unwrap();
     let downtime = |local_elapsed_ms, leader_elapsed_ms| {
         let mut clock = WriterClock::for_document(&document, Some(&checkpoint), local_elapsed_ms);
-        clock.sync_with_leader(WRITTEN_AT + leader_elapsed_ms);
+        clock.sync(WRITTEN_AT + leader_elapsed_ms);
         clock.now_ms() - WRITTEN_AT
     };
     assert_eq!(downtime(20 * MINUTE, 20 * MINUTE), 20 * MINUTE);
