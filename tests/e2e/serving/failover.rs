@@ -428,7 +428,18 @@ fn vip_of_a_hung_haproxy_moves_once_to_the_first_standby() {
     assert_eq!(moves.vips, 1);
 }
 
-/// A stalled reload stands in for a machine that is slow after its boot.
+/// Starts node `number`, whose reloads then stall, as on a machine that is slow after its boot.
+fn boot_slowly(fleet: &Fleet, number: usize) {
+    let script = "#!/bin/sh\ncase \"$*\" in *' -x '*) sleep 60 ;; esac\nexec haproxy \"$@\"\n";
+    let slow_haproxy = fleet.scratch().file("haproxy", script);
+    fs::set_permissions(&slow_haproxy, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut settings = fleet.node(number).settings().clone();
+    let binary = format!("binary = {slow_haproxy:?}");
+    settings.haproxy_lines.push(binary);
+    fleet.node(number).start_agent_with(&settings);
+    wait_result(fleet, number, TRAFFIC_PORT, Ok(()));
+}
+
 #[test]
 #[ignore = "needs root"]
 fn booted_node_with_an_outdated_spec_is_published_only_if_needed() {
@@ -441,15 +452,8 @@ fn booted_node_with_an_outdated_spec_is_published_only_if_needed() {
     fixture.dns.wait_published(&others);
     fleet.apply(1, &fixture.complete(&checked_spec("second", FAST_CHECK)));
 
-    let script = "#!/bin/sh\ncase \"$*\" in *' -x '*) sleep 60 ;; esac\nexec haproxy \"$@\"\n";
-    let slow_haproxy = fleet.scratch().file("haproxy", script);
-    fs::set_permissions(&slow_haproxy, fs::Permissions::from_mode(0o755)).unwrap();
-    let mut settings = fleet.node(booted).settings().clone();
-    let binary = format!("binary = {slow_haproxy:?}");
-    settings.haproxy_lines.push(binary);
     let moves = fixture.moves_during(|| {
-        fleet.node(booted).start_agent_with(&settings);
-        wait_result(fleet, booted, TRAFFIC_PORT, Ok(()));
+        boot_slowly(fleet, booted);
         pause(OUTDATED_TIME);
     });
     fleet.assert_serves(booted, "first");
@@ -462,5 +466,24 @@ fn booted_node_with_an_outdated_spec_is_published_only_if_needed() {
         let history = fixture.dns_history();
         history.last().unwrap().1.contains(&booted)
     });
+    fleet.assert_serves(booted, "first");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn outdated_node_replaces_a_failed_one_only_until_that_returns() {
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let (fleet, failing, booted) = (fixture.fleet(), 2, 3);
+    fixture.dns.kill_node(booted);
+    fixture.dns.wait_published(&[1, failing]);
+    let spec = fixture.complete(&checked_spec("second", FAST_CHECK));
+    fleet.apply(1, &spec.replace("ttl: 5s}", "ttl: 5s, min_published: 2}"));
+    boot_slowly(fleet, booted);
+
+    fixture.dns.kill_node(failing);
+    fixture.dns.wait_published(&[1, booted]);
+    fleet.node(failing).start_agent();
+    fixture.dns.wait_published(&[1, failing]);
     fleet.assert_serves(booted, "first");
 }
