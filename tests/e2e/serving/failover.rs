@@ -392,6 +392,13 @@ fn drain_moves_its_vip_once_and_no_other_vip() {
     }
 }
 
+/// Returns the first and the second standby of [`VIP`].
+fn standbys_by_rank(fleet: &Fleet, holder: usize) -> [usize; 2] {
+    let mut standbys = fleet.all_except(&[holder]);
+    standbys.sort_by_key(|number| Reverse(rank_of(fleet, *number, VIP.into())));
+    standbys.try_into().unwrap()
+}
+
 /// A change of priority restarts a standby's takeover timer, so that the VIP may first move to the wrong node.
 #[test]
 #[ignore = "needs root"]
@@ -407,10 +414,8 @@ fn vip_of_a_hung_haproxy_moves_once_to_the_first_standby() {
         check_failover_order(fleet, VIP.into(), &fleet.node_numbers())
     });
     pause(SETTLE_TIME);
-    let rank = |number: &usize| rank_of(fleet, *number, VIP.into());
-    let mut standbys = fleet.all_except(&[holder]);
-    standbys.sort_by_key(|number| Reverse(rank(number)));
-    let ranks = || standbys.iter().map(rank).collect::<Vec<_>>();
+    let standbys = standbys_by_rank(fleet, holder);
+    let ranks = || standbys.map(|number| rank_of(fleet, number, VIP.into()));
     let ranks_before = ranks();
 
     let moves = fixture.moves_during(|| {
@@ -486,4 +491,38 @@ fn outdated_node_replaces_a_failed_one_only_until_that_returns() {
     fleet.node(failing).start_agent();
     fixture.dns.wait_published(&[1, failing]);
     fleet.assert_serves(booted, "first");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn vip_prefers_a_current_standby_to_an_outdated_one() {
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    let holder = wait_for("all nodes are ranked", FLEET_TIMEOUT, || {
+        check_failover_order(fleet, VIP.into(), &fleet.node_numbers())
+    });
+    let [outdated, current] = standbys_by_rank(fleet, holder);
+    fleet.kill_agent(outdated);
+    fleet.apply(
+        holder,
+        &fixture.complete(&checked_spec("second", FAST_CHECK)),
+    );
+    boot_slowly(fleet, outdated);
+    // A standby is unranked for a while after its agent has restarted.
+    fleet.kill_agent(current);
+    fleet.node(current).start_agent();
+    pause(SETTLE_TIME);
+    wait_readiness(fleet, current, "200");
+    fleet.assert_serves(outdated, "first");
+
+    let moves = fixture.moves_during(|| {
+        fleet.unplug(holder);
+        wait_until("a standby has the VIP", FLEET_TIMEOUT, || {
+            fleet.holders_of(VIP.into()).iter().any(|n| *n != holder)
+        });
+        pause(SETTLE_TIME);
+    });
+    assert!(fleet.holders_of(VIP.into()).contains(&current));
+    assert_eq!(moves.vips, 1);
 }

@@ -423,6 +423,11 @@ impl VrrpController {
                 _ if is_drained && is_waiting => continue,
                 _ if is_drained => Rank::Drained,
                 _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
+                _ if fault == Some(ServingFault::ServersUnchecked) && !is_holder => {
+                    let adjustment = rank_adjustment(Rank::Unconfirmed);
+                    self.files.reset_rank(vip.address, adjustment)?;
+                    continue;
+                }
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
                     // A failed holder keeps the first position until the VIP has moved, so that no standby's priority

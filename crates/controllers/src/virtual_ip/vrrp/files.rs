@@ -71,6 +71,17 @@ impl VrrpFiles {
         }
     }
 
+    /// Like [`write_rank`](Self::write_rank), but keeps a negative rank, which may record a drain or a fault.
+    pub(super) fn reset_rank(&self, address: IpAddr, adjustment: &str) -> io::Result<()> {
+        let read = |files: &Self| fs::read(files.rank_file(address)).ok();
+        let in_memory = RuntimeDir::new(self).existing();
+        let rank = in_memory.as_ref().and_then(read).or_else(|| read(self));
+        match rank {
+            Some(rank) if rank.starts_with(b"-") => Ok(()),
+            _ => self.write_rank(address, adjustment),
+        }
+    }
+
     /// Returns the VIPs that have a rank file.
     pub(super) fn ranked_addresses(&self) -> Vec<IpAddr> {
         let files = fs::read_dir(&self.0).into_iter().flatten().flatten();

@@ -83,6 +83,8 @@ pub(super) enum Rank {
     /// The node is leaving service, and lets only the first node in the order take the VIP. If it outranked no node,
     /// all of them would race for the VIP, and a wrong winner would lose it again a moment later.
     HandingOver,
+    /// The agent has just started, and its HAProxy may still run an outdated spec.
+    Unconfirmed,
     /// HAProxy lacks a bind, and the agent cannot ask every peer whether it does better. VRRP may still reach that peer.
     Incomplete,
     Drained,
@@ -102,6 +104,7 @@ pub(super) fn rank_adjustment(rank: Rank) -> &'static str {
         Rank::InService(Some(2)) => "20\n",
         Rank::InService(Some(3)) => "10\n",
         Rank::InService(_) => UNRANKED_ADJUSTMENT,
+        Rank::Unconfirmed => "-10\n",
         Rank::Incomplete => "-25\n",
         Rank::Drained => "-50\n",
         Rank::Failing => "-58\n",
@@ -194,8 +197,9 @@ mod tests {
             .map(|rank| number(rank_adjustment(rank)));
         let standby = number(rank_adjustment(Rank::InService(Some(1))));
         assert!(standby < handing_over && handing_over < adjustments[0]);
-        let incomplete = number(rank_adjustment(Rank::Incomplete));
-        assert!(drained < incomplete && incomplete < adjustments[3]);
+        let [incomplete, unconfirmed] =
+            [Rank::Incomplete, Rank::Unconfirmed].map(|rank| number(rank_adjustment(rank)));
+        assert!(drained < incomplete && incomplete < unconfirmed && unconfirmed < adjustments[3]);
         assert!(base + failing >= 1 && failing < drained);
         assert!(base + adjustments[0] + number(HEALTHY_ADJUSTMENT) <= 254);
         // Any node with a healthy HAProxy beats even the first-ranked node with an unhealthy one.

@@ -244,18 +244,14 @@ impl Keepalived {
         }
     }
 
-    /// Resets this node's rank for each VIP, unless the node is drained. A rank from an earlier run may be stale, and
+    /// Resets this node's rank for each VIP, unless it is negative. A rank from an earlier run may be stale, and
     /// could make this node take the VIP from its current holder.
     fn reset_ranks(&mut self) {
         // Copy first. The rank on a read-only disk cannot be reset, so it must not be copied later.
         self.copied_ranks.clear();
         self.copy_ranks();
         for address in self.runtime.ranked_addresses() {
-            // A negative adjustment means that the node is drained.
-            let rank = fs::read(self.runtime.rank_file(address)).unwrap_or_default();
-            if !rank.starts_with(b"-")
-                && let Err(error) = self.files.write_rank(address, UNRANKED_ADJUSTMENT)
-            {
+            if let Err(error) = self.files.reset_rank(address, UNRANKED_ADJUSTMENT) {
                 tracing::warn!(%address, %error, "cannot reset the VRRP priority");
             }
         }
