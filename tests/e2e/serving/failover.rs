@@ -509,11 +509,16 @@ fn vip_prefers_a_current_standby_to_an_outdated_one() {
         &fixture.complete(&checked_spec("second", FAST_CHECK)),
     );
     boot_slowly(fleet, outdated);
-    // A standby is unranked for a while after its agent has restarted.
+    // A restarted agent gets no position in the failover order while the holder is unknown.
+    fleet.kill_agent(holder);
     fleet.kill_agent(current);
     fleet.node(current).start_agent();
     pause(SETTLE_TIME);
     wait_readiness(fleet, current, "200");
+    wait_until("the current standby is ahead", REACTION_TIME, || {
+        let rank = |number| rank_of(fleet, number, VIP.into());
+        rank(current) > rank(outdated)
+    });
     fleet.assert_serves(outdated, "first");
 
     let moves = fixture.moves_during(|| {

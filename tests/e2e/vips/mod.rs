@@ -51,12 +51,12 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, allowed_holders: &[usize]) ->
     })
 }
 
-/// Returns the rank of node `number`, if it is in the failover order of `address`. The agent writes the rank to a file
-/// that keepalived adds to its priority.
-pub(crate) fn rank_of(fleet: &Fleet, number: usize, address: IpAddr) -> Option<u8> {
+/// Returns the amount that keepalived on node `number` adds to its priority for `address`. It is positive if the node is
+/// in the failover order.
+pub(crate) fn rank_of(fleet: &Fleet, number: usize, address: IpAddr) -> Option<i8> {
     let data_dir = fleet.node(number).settings().data_dir();
     let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
-    text.ok()?.trim().parse().ok().filter(|rank| *rank > 0)
+    text.ok()?.trim().parse().ok()
 }
 
 /// Checks that the nodes `numbers` agree on the failover order of `address`: each node has a different VRRP priority,
@@ -66,9 +66,9 @@ pub(crate) fn check_failover_order(
     address: IpAddr,
     numbers: &[usize],
 ) -> Result<usize, String> {
-    let mut by_priority = BTreeMap::<u8, usize>::new();
+    let mut by_priority = BTreeMap::<i8, usize>::new();
     for &number in numbers {
-        if let Some(priority) = rank_of(fleet, number, address) {
+        if let Some(priority) = rank_of(fleet, number, address).filter(|rank| *rank > 0) {
             by_priority.insert(priority, number);
         }
     }

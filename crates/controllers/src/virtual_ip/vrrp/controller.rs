@@ -395,6 +395,7 @@ impl VrrpController {
         let is_handing_over = self
             .leaving_since
             .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
+        let is_unconfirmed = fault == Some(ServingFault::ServersUnchecked);
         let is_incomplete = self.unreachable_peer_has_more_binds(view);
         for vip in vips {
             let order = plan.get(&vip.address);
@@ -411,6 +412,7 @@ impl VrrpController {
                 order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
             let is_postponed = is_rebalance && !all_have_one_holder;
             let is_holder = self.held.contains_key(&vip.address);
+            let current = || self.files.read_rank(vip.address);
             let rank = match order {
                 Some(order)
                     if is_handing_over && is_holder && is_led_by_serving_node(order, hosts) =>
@@ -423,10 +425,8 @@ impl VrrpController {
                 _ if is_drained && is_waiting => continue,
                 _ if is_drained => Rank::Drained,
                 _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
-                _ if fault == Some(ServingFault::ServersUnchecked) && !is_holder => {
-                    let adjustment = rank_adjustment(Rank::Unconfirmed);
-                    self.files.reset_rank(vip.address, adjustment)?;
-                    continue;
+                _ if is_unconfirmed && !is_holder && !current().starts_with('-') => {
+                    Rank::Unconfirmed
                 }
                 // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
                 Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
@@ -436,6 +436,12 @@ impl VrrpController {
                     let has_failed_holder = holder.is_some_and(|holder| has_failed(view, holder));
                     let position = order.nodes.iter().position(|node| *node == self.fleet.node);
                     Rank::InService(position.map(|index| index + usize::from(has_failed_holder)))
+                }
+                // A confirmed node outranks the unconfirmed ones even if the holder is unknown.
+                _ if fault.is_none()
+                    && current() == rank_adjustment(Rank::Unconfirmed).trim_end() =>
+                {
+                    Rank::InService(None)
                 }
                 _ => continue,
             };

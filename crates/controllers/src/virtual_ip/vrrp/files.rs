@@ -71,15 +71,12 @@ impl VrrpFiles {
         }
     }
 
-    /// Like [`write_rank`](Self::write_rank), but keeps a negative rank, which may record a drain or a fault.
-    pub(super) fn reset_rank(&self, address: IpAddr, adjustment: &str) -> io::Result<()> {
-        let read = |files: &Self| fs::read(files.rank_file(address)).ok();
+    /// Returns the adjustment that keepalived uses for `address`, without padding. It is empty if there is none.
+    pub(super) fn read_rank(&self, address: IpAddr) -> String {
+        let read = |files: &Self| fs::read_to_string(files.rank_file(address)).ok();
         let in_memory = RuntimeDir::new(self).existing();
-        let rank = in_memory.as_ref().and_then(read).or_else(|| read(self));
-        match rank {
-            Some(rank) if rank.starts_with(b"-") => Ok(()),
-            _ => self.write_rank(address, adjustment),
-        }
+        let text = in_memory.as_ref().and_then(read).or_else(|| read(self));
+        text.unwrap_or_default().trim_end().to_owned()
     }
 
     /// Returns the VIPs that have a rank file.

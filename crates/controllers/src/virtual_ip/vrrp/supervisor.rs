@@ -251,7 +251,10 @@ impl Keepalived {
         self.copied_ranks.clear();
         self.copy_ranks();
         for address in self.runtime.ranked_addresses() {
-            if let Err(error) = self.files.reset_rank(address, UNRANKED_ADJUSTMENT) {
+            // A negative adjustment records a drain or a fault.
+            if !self.files.read_rank(address).starts_with('-')
+                && let Err(error) = self.files.write_rank(address, UNRANKED_ADJUSTMENT)
+            {
                 tracing::warn!(%address, %error, "cannot reset the VRRP priority");
             }
         }
