@@ -78,7 +78,7 @@ impl CheckOutput {
                 ExitReason::LimitExceeded(limit) => {
                     format!("HAProxy did not finish the check: {limit}")
                 }
-                ExitReason::Normal | ExitReason::SetupFailed(_) => {
+                ExitReason::Normal | ExitReason::SetupFailed(_) | ExitReason::Killed(_) => {
                     format!(
                         "HAProxy rejected the configuration ({}): {}",
                         self.status,
@@ -93,7 +93,16 @@ impl CheckOutput {
 impl CheckInvocation<'_> {
     /// Runs the check. If `must_resolve` is set, an unresolvable server hostname is an error unless `init-addr` has a
     /// fallback, just as at a real start. Otherwise HAProxy runs with `-dr`, and only warns about such a hostname.
+    ///
+    /// A killed check is repeated once. The serving HAProxy was probably killed too, and its restart must not wait.
     pub(super) async fn run(&self, must_resolve: bool) -> Result<CheckOutput, ToolError> {
+        match self.run_once(must_resolve).await {
+            Err(ToolError::Killed { .. }) => self.run_once(must_resolve).await,
+            result => result,
+        }
+    }
+
+    async fn run_once(&self, must_resolve: bool) -> Result<CheckOutput, ToolError> {
         let request = CheckRequest {
             must_resolve,
             ..self.check_request()
@@ -108,15 +117,16 @@ impl CheckInvocation<'_> {
             None => String::new(),
         };
         let status = child.process.wait().await.map_err(run_error)?;
-        if let ExitReason::SetupFailed(reason) = ExitReason::classify(status, &stderr, limits) {
-            let binary = self.checker.binary.path.clone();
-            return Err(ToolError::SandboxFailed { binary, reason });
+        let binary = self.checker.binary.path.clone();
+        match ExitReason::classify(status, &stderr, limits) {
+            ExitReason::SetupFailed(reason) => Err(ToolError::SandboxFailed { binary, reason }),
+            ExitReason::Killed(signal) => Err(ToolError::Killed { binary, signal }),
+            ExitReason::Normal | ExitReason::LimitExceeded(_) => Ok(CheckOutput {
+                stderr,
+                status,
+                limits,
+            }),
         }
-        Ok(CheckOutput {
-            stderr,
-            status,
-            limits,
-        })
     }
 
     /// Builds a sandbox request that tolerates unresolvable server hostnames.

@@ -57,6 +57,8 @@ pub enum ToolError {
     /// The sandboxed child could not restrict itself or execute HAProxy.
     #[error("{} -c was not run: {reason}", binary.display())]
     SandboxFailed { binary: PathBuf, reason: String },
+    #[error("{} -c was killed by signal {signal}; check whether the machine ran out of memory", binary.display())]
+    Killed { binary: PathBuf, signal: i32 },
     /// The check timed out, for example because a hostname in the configuration resolves too slowly.
     #[error("{} -c timed out after {} s", binary.display(), timeout.as_secs())]
     TimedOut { binary: PathBuf, timeout: Duration },

@@ -9,6 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use super::EXIT_SETUP_FAILED;
 
+/// The signals that stop or reload HAProxy. A command such as `pkill haproxy` also sends them to a running check.
+const EXTERNAL_SIGNALS: [Signal; 7] = [
+    Signal::HUP,
+    Signal::INT,
+    Signal::QUIT,
+    Signal::KILL,
+    Signal::USR1,
+    Signal::USR2,
+    Signal::TERM,
+];
+
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ResourceLimits {
     /// Address space, in bytes.
@@ -25,6 +36,8 @@ pub(crate) enum ExitReason {
     SetupFailed(String),
     /// The child was killed at a resource limit. Contains a message that names the limit.
     LimitExceeded(String),
+    /// Another process or the kernel's OOM killer sent this signal. That says nothing about the child's input.
+    Killed(i32),
 }
 
 impl ExitReason {
@@ -35,9 +48,10 @@ impl ExitReason {
         let Some(signal) = status.signal() else {
             return Self::Normal;
         };
-        let is_one_of = |signals: &[Signal]| signals.iter().any(|other| other.as_raw() == signal);
-        // The kernel sends SIGXCPU at the soft CPU limit, and SIGKILL at the hard limit.
-        if is_one_of(&[Signal::XCPU, Signal::KILL]) {
+        if EXTERNAL_SIGNALS.map(Signal::as_raw).contains(&signal) {
+            return Self::Killed(signal);
+        }
+        if signal == Signal::XCPU.as_raw() {
             let time = limits.time;
             return Self::LimitExceeded(format!(
                 "exceeded the limit of {time} s of CPU time and was terminated"
@@ -65,6 +79,7 @@ impl fmt::Display for ExitReason {
         match self {
             Self::Normal => f.write_str("the sandbox process exited without a response"),
             Self::SetupFailed(message) | Self::LimitExceeded(message) => f.write_str(message),
+            Self::Killed(signal) => write!(f, "the sandbox process was killed by signal {signal}"),
         }
     }
 }

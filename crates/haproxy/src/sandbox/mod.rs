@@ -247,7 +247,12 @@ impl TemplateEngine for Sandbox {
             return template.expand_in_process();
         }
         // The outer `Result` reports a failure of the child process, and the inner one an error in the template.
-        let response = self.run_request(&SandboxRequest::Expand(template));
+        let request = SandboxRequest::Expand(template);
+        let response = match self.run_request(&request) {
+            // Callers blame every error on the template or its servers.
+            Err(SandboxError::Exited(ExitReason::Killed(_))) => self.run_request(&request),
+            response => response,
+        };
         response.unwrap_or_else(|error| Err(TemplateError::without_line(error.to_string())))
     }
 }

@@ -354,3 +354,32 @@ fn replaced_binary_is_used_only_if_it_works() {
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
+
+#[test]
+fn killed_check_is_repeated_and_does_not_reject_the_configuration() {
+    sandboxed(async || {
+        use std::os::unix::fs::PermissionsExt as _;
+        let home = Home::new();
+        let (program, kills) = (home.path().join("haproxy"), home.path().join("kills"));
+        // Each line of the file `kills` kills one check.
+        let script = format!(
+            "#!/bin/sh\n[ \"$1\" = -c ] && [ -s {kills:?} ] && sed -i 1d {kills:?} && kill -9 $$\nexec haproxy \"$@\"\n"
+        );
+        std::fs::write(&program, script).unwrap();
+        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let mut settings = home.settings();
+        settings.binary = Some(program);
+        let (mut proxy, app, _) = start_serving(settings).await;
+        let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
+
+        std::fs::write(&kills, "\n\n\n").unwrap();
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        assert!(!error.is_permanent(), "{error}");
+        assert!(error.to_string().contains("signal 9"), "{error}");
+
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(applied.change, ApplyMethod::Reload);
+        assert_eq!(std::fs::read_to_string(&kills).unwrap(), "");
+        proxy.stop(Duration::from_secs(2)).await;
+    });
+}
