@@ -25,6 +25,8 @@ use hafleet_tests::vip::FREE_ADDRESSES;
 use hafleet_tests::{CliClient, CommandOutput, Fleet, Namespace, wait_for};
 use serde_json::Value;
 
+use crate::vips::rank_of;
+
 const VIP: Ipv4Addr = FREE_ADDRESSES[0];
 /// The address of the host that `Fleet::add_external_host(1)` creates.
 const BLOCKED_CLIENT: &str = "10.77.0.201";
@@ -153,16 +155,8 @@ fn with_vip(spec: &str) -> String {
 /// Waits until [`VIP`] responds and is held by exactly one node, the node with the highest VRRP priority. Returns that
 /// node's number.
 fn wait_vip_holder(fleet: &Fleet) -> usize {
-    // The agent writes its node's priority to the file `place-<address>`, which keepalived tracks.
-    let priority_of = |number: &usize| {
-        let data_dir = fleet.node(*number).settings().data_dir();
-        let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{VIP}")));
-        text.ok()?
-            .trim()
-            .parse::<i32>()
-            .ok()
-            .filter(|priority| *priority != 0)
-    };
+    let priority_of =
+        |number: &usize| rank_of(fleet, *number, VIP.into()).filter(|rank| *rank != 0);
     wait_for("the VIP has a stable holder", FLEET_TIMEOUT, || {
         let priorities: Vec<_> = fleet.node_numbers().iter().map(priority_of).collect();
         let top_priority_node = fleet.node_numbers().into_iter().max_by_key(priority_of);
