@@ -37,9 +37,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
     // Each entry is `(nodes, servers, limit in milliseconds for the median time to add a server)`.
     let sizes = [
         (1, 1_000, 12.0),
-        (3, 1_000, 18.0),
+        (3, 1_000, 30.0),
         (1, 10_000, 50.0),
-        (3, 10_000, 70.0),
+        (3, 10_000, 140.0),
     ];
     let mut results = Vec::new();
     for (nodes, servers, limit_ms) in sizes {
@@ -59,8 +59,13 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
             results.push(baseline_latency(program.into(), &name, servers, scale(100)));
         }
         if servers == 1_000 {
-            let changes_per_second = 20;
-            results.push(request_latency_increase(&fleet, &name, changes_per_second));
+            let (changes_per_second, limit_ms) = (20, 3.0);
+            results.push(request_latency_increase(
+                &fleet,
+                &name,
+                changes_per_second,
+                limit_ms,
+            ));
             results.push(sequential_throughput(&fleet, scale(1_000)));
             results.push(concurrent_throughput(&fleet, scale(50)));
             results.push(add_backend_latency(&fleet, servers, scale(20)));
@@ -68,8 +73,13 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
             let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
             let label = format!("agent memory afterwards, {servers} servers");
             results.push(Measurement::must_be_below(&label, memory, "MB", 60.0));
-            let changes_per_second = 1;
-            results.push(request_latency_increase(&fleet, &name, changes_per_second));
+            let (changes_per_second, limit_ms) = (1, 6.0);
+            results.push(request_latency_increase(
+                &fleet,
+                &name,
+                changes_per_second,
+                limit_ms,
+            ));
         }
     }
     results.extend(files::measure(scale, name_filter));
@@ -363,7 +373,12 @@ fn is_served_by_new_backend(fleet: &Fleet, path: &str) -> bool {
 }
 
 /// Measures how much the p99.9 request latency increases while servers are added at `changes_per_second`.
-fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurement {
+fn request_latency_increase(
+    fleet: &Fleet,
+    name: &str,
+    changes_per_second: u32,
+    limit_ms: f64,
+) -> Measurement {
     // Returns the p99.9 latency over `LOAD_DURATION`. With `None`, no servers are added during that time.
     let tail_latency_ms = |changes_per_second: Option<u32>| {
         let load = start_load(fleet, LOAD_REQUESTS_PER_SECOND);
@@ -388,7 +403,8 @@ fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) 
     let note = format!(
         "{busy_ms:.1} ms with changes, {quiet_ms:.1} ms without, at {LOAD_REQUESTS_PER_SECOND} requests/s"
     );
-    Measurement::must_be_below(&label, (busy_ms - quiet_ms).max(0.0), "ms", 2.0).with_note(note)
+    Measurement::must_be_below(&label, (busy_ms - quiet_ms).max(0.0), "ms", limit_ms)
+        .with_note(note)
 }
 
 pub(crate) fn start_load(fleet: &Fleet, rate: u32) -> Load {

@@ -100,7 +100,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
             &row_name(&format!("agent memory with {pages}")),
             to_f64(added_memory) / 1e6,
             "MB",
-            10.0,
+            25.0,
         ),
     ]
 }

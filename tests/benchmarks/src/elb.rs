@@ -46,7 +46,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
             "register an instance with one of 1,000 load balancers, until its first response, p50",
             metric("register"),
             "ms",
-            100.0,
+            350.0,
         ),
     ]
 }

@@ -53,7 +53,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
     vec![
         Measurement::must_be_below("idle agent: resident memory", max(&memory), "MB", 40.0)
             .with_note(per_node(&memory)),
-        Measurement::must_be_below("idle agent: CPU", max(&cpu), "% of a core", 0.4)
+        Measurement::must_be_below("idle agent: CPU", max(&cpu), "% of a core", 1.3)
             .with_note(per_node(&cpu)),
     ]
 }

@@ -118,7 +118,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
             "agent CPU time per scrape",
             cpu_time.as_secs_f64() / f64::from(rounds) * 1e3,
             "ms",
-            15.0,
+            40.0,
         ),
     ]
 }

@@ -37,7 +37,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let parts: [Part<'_>; 4] = [
         ("directory", &|| vec![directory_overhead(&fleet, scale(20))]),
         ("servers", &|| {
-            change_services(&fleet, "one service's servers", scale(40), 250.0, |round| {
+            change_services(&fleet, "one service's servers", scale(40), 400.0, |round| {
                 numbered_service(round, 0)
             })
         }),

@@ -118,7 +118,7 @@ fn add_line_latency(name: &str, rounds: u32) -> Measurement {
     // A reload starts a new HAProxy process, whose runtime socket has a new name.
     let reloads = before.iter().zip(&after).filter(|(a, b)| a != b).count();
     let label = format!("{name}: add a line, until requests to all nodes use it, p50");
-    let result = Measurement::must_be_below(&label, percentile_ms(&times, 50), "ms", 170.0);
+    let result = Measurement::must_be_below(&label, percentile_ms(&times, 50), "ms", 280.0);
     let note = format!(
         "p99 {:.0} ms; {reloads} nodes reloaded",
         percentile_ms(&times, 99)

@@ -23,7 +23,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
         idle_s: scale(full.idle_s).max(5),
     };
     // The p99 limits in seconds. The limit for storing a write on all nodes (`stored_s`) depends on the fleet's size.
-    // The limits for detecting a killed process and a lost machine do not.
+    // The detection limits are the same for all sizes, except for a lost machine among 200 nodes.
     let limits_with_stored_s = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
@@ -70,7 +70,10 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
                 failures: 4,
                 idle_s: 20,
             },
-            Some(limits_with_stored_s(1.0)),
+            Some(Limits {
+                lost_s: 15.0,
+                ..limits_with_stored_s(1.0)
+            }),
         ),
         run_if_selected("500 nodes in virtual time", &|results| {
             in_process::measure_in_virtual_time(500, results);

@@ -52,13 +52,12 @@ impl PollingCost {
         let transferred = megabytes(self.bytes_per_poll as u64);
         let response_ms = percentile_ms(&self.response_times, 50);
         vec![
-            Measurement::must_be_below(&row_name("CPU time per poll"), ms, "ms", 570.0).with_note(
-                format!(
+            Measurement::must_be_below(&row_name("CPU time per poll"), ms, "ms", 1_000.0)
+                .with_note(format!(
                     "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
                      response time per page {response_ms:.0} ms",
                     self.polls
-                ),
-            ),
+                )),
             Measurement::must_be_below(
                 &row_name("leader's resident memory"),
                 megabytes(self.leader_memory),

@@ -9,6 +9,8 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 
 /// The documented time until a node becomes leader without a quorum.
 const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
+/// The manual gives the failover time without a quorum as "about" a whole number of seconds.
+const ROUNDING_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Disconnects a follower's machine `follower_rounds` times and the leader's machine `leader_rounds` times. Each
 /// machine is reconnected before the next round.
@@ -65,7 +67,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     percentile_results(
         &label,
         &durations,
-        (LEASE_TTL + ELECTION_WITHOUT_QUORUM).as_secs_f64(),
+        (LEASE_TTL + ELECTION_WITHOUT_QUORUM + ROUNDING_TOLERANCE).as_secs_f64(),
     )
 }
 

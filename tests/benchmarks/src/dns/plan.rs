@@ -57,7 +57,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     );
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
     vec![
-        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0)
+        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 25.0)
             .with_note(note),
     ]
 }

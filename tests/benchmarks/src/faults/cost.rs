@@ -19,7 +19,15 @@ backends:
       - {name: s3, address: 127.0.0.1, port: 9000}
       - {name: s4, address: 127.0.0.1, port: 9000}
 ";
-const MAX_ADDED_PERCENT: f64 = 20.0;
+
+/// Returns the limit on the added instructions. Before 3.4, HAProxy copies a full-size buffer for each request that it
+/// may retry.
+fn max_added_percent(product: Product) -> f64 {
+    match product {
+        Product::HafleetNewest => 50.0,
+        _ => 240.0,
+    }
+}
 
 pub(super) fn measure(product: Product) -> Measurement {
     let name = format!("instructions added by the preset: {}", product.name());
@@ -34,7 +42,7 @@ pub(super) fn measure(product: Product) -> Measurement {
     match product.program().map(|haproxy| measure(&haproxy)) {
         Ok([without, with]) => {
             let added = (with / without - 1.0) * 100.0;
-            Measurement::must_be_below(&name, added, "%", MAX_ADDED_PERCENT)
+            Measurement::must_be_below(&name, added, "%", max_added_percent(product))
                 .with_note(format!("{with:.0} against {without:.0} per request"))
         }
         Err(reason) => Measurement::missing(&name, "%", &reason),

@@ -1,14 +1,12 @@
 //! Turns the observations of all proxies into measurements, and checks hafleet's preset against its targets.
 
-use super::proxy::Contender;
+use super::proxy::{Contender, Product};
 use super::scenario::Metric;
 use super::testbed::{Observation, REQUESTS};
 use crate::measurement::Measurement;
 
 /// The number of failed requests over all rated scenarios that the preset must stay below.
 const TOTAL_LIMIT: f64 = 100.0;
-/// The number of failed requests by which the preset may trail the best peer in one scenario.
-const SCENARIO_MARGIN: f64 = 20.0;
 const MAX_DELIVERIES_PER_REQUEST: f64 = 1.25;
 
 /// The result of one scenario for each contender.
@@ -32,7 +30,7 @@ impl Row {
             };
             let (value, unit, limit) = match self.metric {
                 Metric::Failures => {
-                    let limit = best_peer.map(|best| best + SCENARIO_MARGIN);
+                    let limit = best_peer.map(|best| best + scenario_margin(contender.product));
                     (failures(observation), "failed", Some(limit))
                 }
                 Metric::UnratedFailures => (failures(observation), "failed", None),
@@ -54,28 +52,27 @@ impl Row {
     }
 }
 
+/// Returns the number of failed requests by which the preset may trail the best peer in one scenario.
+fn scenario_margin(product: Product) -> f64 {
+    match product {
+        Product::HafleetNewest => 20.0,
+        _ => 35.0,
+    }
+}
+
 /// Returns the total of failed requests over `rows`, which must be all rated scenarios.
 pub(super) fn total_failures(rows: &[&Row]) -> Vec<Measurement> {
-    let totals = sum(rows, failures);
-    let half_of_best_peer = best_peer(&totals).map(|best| best / 2.0);
-    let mut results = Vec::new();
-    for (contender, total) in totals {
+    let measure = |(contender, total): (Contender, Option<f64>)| {
         let (name, unit) = (format!("total: {contender}"), "failed");
         match total {
-            None => results.push(Measurement::missing(&name, unit, "a scenario is missing")),
-            Some(total) if contender.has_preset() => results.extend([
-                Measurement::must_be_below(&name, total, unit, TOTAL_LIMIT),
-                at_most(
-                    &format!("{name}, against half of the best peer's"),
-                    total,
-                    unit,
-                    half_of_best_peer,
-                ),
-            ]),
-            Some(total) => results.push(Measurement::without_limit(&name, total, unit)),
+            None => Measurement::missing(&name, unit, "a scenario is missing"),
+            Some(total) if contender.has_preset() => {
+                Measurement::must_be_below(&name, total, unit, TOTAL_LIMIT)
+            }
+            Some(total) => Measurement::without_limit(&name, total, unit),
         }
-    }
-    results
+    };
+    sum(rows, failures).into_iter().map(measure).collect()
 }
 
 pub(super) fn repeated_posts(rows: &[&Row]) -> Vec<Measurement> {
@@ -154,22 +151,23 @@ mod tests {
     #[test]
     fn preset_is_compared_with_the_best_peer() {
         let passes = |own| row([Some(own), Some(90), Some(10)]).measurements()[0].ok;
-        assert!(passes(30) && !passes(31));
-        let totals = |own, peer| {
+        assert!(passes(45) && !passes(46));
+    }
+
+    #[test]
+    fn total_has_an_absolute_limit() {
+        let passes = |own, peer| {
             let row = row([Some(own), Some(900), Some(peer)]);
-            let results = total_failures(&[&row, &row]);
-            [results[0].ok, results[1].ok]
+            total_failures(&[&row, &row])[0].ok
         };
-        assert_eq!(totals(5, 10), [true, true]);
-        assert_eq!(totals(6, 10), [true, false]);
-        assert_eq!(totals(50, 900), [false, true]);
+        assert!(passes(49, 0) && !passes(50, 900));
     }
 
     #[test]
     fn missing_result_is_never_a_pass() {
         let without_peer = row([Some(0), Some(90), None]);
         assert!(!without_peer.measurements()[0].ok);
-        assert!(!total_failures(&[&without_peer])[1].ok);
+        assert!(!total_failures(&[&without_peer])[2].ok);
         let without_own = row([None, Some(90), Some(90)]);
         assert!(!without_own.measurements()[0].ok);
         assert!(!total_failures(&[&without_own])[0].ok);

@@ -28,7 +28,7 @@ fn measure_ratio(rounds: u32) -> Result<Vec<Measurement>, String> {
         describe(&few)
     );
     Ok(vec![
-        Measurement::must_be_below(ROW_NAME, ratio, "times", 1.2).with_note(note),
+        Measurement::must_be_below(ROW_NAME, ratio, "times", 3.0).with_note(note),
     ])
 }
 

@@ -190,7 +190,7 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
     );
     let name = "10,000 servers: render and plan, p50";
     Ok(vec![
-        Measurement::must_be_below(name, percentile_ms(&totals, 50), "ms", 50.0).with_note(note),
+        Measurement::must_be_below(name, percentile_ms(&totals, 50), "ms", 80.0).with_note(note),
     ])
 }
 

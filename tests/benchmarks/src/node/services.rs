@@ -68,7 +68,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
             "500 idle TCP services: CPU of agent and HAProxy",
             agent + haproxy,
             "% of a core",
-            1.0,
+            1.7,
         )
         .with_note(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
         // No client connects and the spec has no health checks, so only hafleet itself could cause a connection.

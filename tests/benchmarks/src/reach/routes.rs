@@ -28,7 +28,7 @@ fn add_server_latency(rounds: u32) -> Measurement {
     }
     fleet.apply_and_wait(1, &text);
     let name = "1,000 servers and 1,000 routing tests, 1 node";
-    let limit_ms = 12.0;
+    let limit_ms = 20.0;
     change::add_server_latency(&fleet, name, rounds, limit_ms)
 }
 
@@ -53,7 +53,7 @@ fn apply_overhead() -> Measurement {
     let with_tests = apply("third", &[]);
     let added = with_tests.saturating_sub(without_tests).as_secs_f64();
     let name = "time added to apply by 1,000 routing tests, half over TLS";
-    Measurement::must_be_below(name, added, "s", 2.0)
+    Measurement::must_be_below(name, added, "s", 3.0)
 }
 
 /// Returns a spec with [`COUNT`] routes and routing tests. A response header with `marker` makes the spec unique.

@@ -54,6 +54,8 @@ pub(crate) fn measure(
 ) -> Vec<Measurement> {
     let defaults = if is_resilient { RESILIENT_DEFAULTS } else { "" };
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
+    // With the preset, fail-open hides a wrong health check from clients, so only the servers' states reveal it.
+    let outage_limit_s = if is_resilient { 10.0 } else { 6.0 };
     // `scale` returns at least 1, so even quick mode applies every bad change. Each `Impact` needs its own result.
     let bad_runs = scale(3) * BAD.len() as u32;
     let good_runs = scale(10);
@@ -64,7 +66,7 @@ pub(crate) fn measure(
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         if is_selected("bad") {
-            threads.push(scope.spawn(|| measure_bad_changes(bad_runs, defaults)));
+            threads.push(scope.spawn(|| measure_bad_changes(bad_runs, defaults, outage_limit_s)));
         }
         if is_selected("good") {
             // A full run has only ten good changes per topology, so quick mode does not reduce them.
@@ -136,7 +138,11 @@ struct BadRun {
     lost_elsewhere: u64,
 }
 
-fn measure_bad_changes(run_count: u32, defaults: &'static str) -> Vec<Measurement> {
+fn measure_bad_changes(
+    run_count: u32,
+    defaults: &'static str,
+    outage_limit_s: f64,
+) -> Vec<Measurement> {
     let runs = on_each_topology(defaults, |shop, clients, topology_index| {
         let markers = MarkerRecorder::start(&shop.fleet);
         sleep_for(Duration::from_secs(5));
@@ -162,7 +168,7 @@ fn measure_bad_changes(run_count: u32, defaults: &'static str) -> Vec<Measuremen
             "first rollback when all requests fail, p95",
             exposure_s(&total_outages, 95),
             "s",
-            6.0,
+            outage_limit_s,
         )
         .with_note(format!("median {:.1} s", exposure_s(&total_outages, 50))),
         Measurement::must_be_below(

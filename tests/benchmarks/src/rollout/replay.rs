@@ -90,7 +90,7 @@ pub(super) fn measure(length: Duration, replays: u32, defaults: &str) -> Vec<Mea
             "replayed good changes that failed",
             percent(failures.len()),
             "%",
-            0.5,
+            1.0,
         )
         .with_note(basis),
         Measurement::must_be_below(

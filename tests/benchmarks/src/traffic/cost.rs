@@ -64,7 +64,7 @@ fn throughput_with_tail(fleet: &Fleet, rounds: u32) -> Measurement {
         "throughput while watching at saturation",
         percent,
         "%",
-        90.0,
+        80.0,
     )
     .with_note(format!("{watched:.0} against {unwatched:.0} requests/s"))
 }

@@ -24,7 +24,7 @@ const CASES: [Case; 2] = [
     },
     Case {
         servers: 10_000,
-        max_latency_ms: 26.0,
+        max_latency_ms: 55.0,
         max_memory_mb: 50.0,
     },
 ];

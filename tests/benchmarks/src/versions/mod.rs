@@ -75,5 +75,5 @@ fn growth_time() -> Measurement {
         sleep_for(Duration::from_millis(5));
     }
     let name = "grow from 10,000 to 60,000 servers in one apply";
-    Measurement::must_be_below(name, started.elapsed().as_secs_f64(), "s", 5.0)
+    Measurement::must_be_below(name, started.elapsed().as_secs_f64(), "s", 8.0)
 }

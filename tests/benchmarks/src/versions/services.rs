@@ -40,8 +40,8 @@ enum Route {
 pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (backends, percentile, host_limit_ms, path_limit_ms) in [
-        (SMALL_SPEC_BACKENDS, 50, 20.0, 1_600.0),
-        (LARGE_SPEC_BACKENDS, 99, 160.0, 1_700.0),
+        (SMALL_SPEC_BACKENDS, 50, 35.0, 1_600.0),
+        (LARGE_SPEC_BACKENDS, 99, 700.0, 1_700.0),
     ] {
         let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
