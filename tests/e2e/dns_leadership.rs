@@ -7,7 +7,6 @@
 
 use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
-use hafleet_tests::is_long_run;
 
 use crate::NO_EXTRA_RECORD_FIELDS;
 
@@ -94,9 +93,6 @@ fn term_is_learned_from_the_ownership_record() {
 fn leader_that_cannot_reach_route53_steps_down() {
     // A leader tolerates an unreachable Route53 for a fixed 30 s before it steps down, so only `make test-long` runs
     // this test. Unit tests also cover the decision to step down.
-    if !is_long_run() {
-        return;
-    }
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();

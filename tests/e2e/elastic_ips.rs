@@ -10,7 +10,7 @@ use hafleet_tests::aws::AwsFault;
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::spec::TRAFFIC_PORT;
-use hafleet_tests::{is_long_run, repeat_for, wait_for, wait_until};
+use hafleet_tests::{repeat_for, wait_for, wait_until};
 
 use crate::CHECK_WARNING;
 
@@ -359,9 +359,6 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
 #[ignore = "needs root"]
 fn partitioned_leader_respects_its_successors_dns_lease() {
     const LEASE: Duration = Duration::from_secs(20);
-    if !is_long_run() {
-        return;
-    }
     let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
     let fleet = &elastic.fleet;
     let allocation_id = &elastic.allocation_ids[0];

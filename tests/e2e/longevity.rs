@@ -374,10 +374,6 @@ fn removed_node_needs_a_token_to_rejoin_after_a_month() {
 #[test]
 #[ignore = "needs root"]
 fn survives_the_year_2038() {
-    if !is_long_run() {
-        eprintln!("skipped: only `make test-long` runs past the year 2037");
-        return;
-    }
     let start = "2037-12-01T00:00:00Z".parse().expect("a valid timestamp");
     let Some(mut fleet) = AgingFleet::start(start) else {
         return;

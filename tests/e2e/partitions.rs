@@ -176,33 +176,25 @@ fn symmetric_partition_keeps_the_majority_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn leader_that_cannot_send_does_not_undo_its_successors_changes() {
-    if is_long_run() {
-        partition_repeatedly(Partition::OutgoingOnly);
-    }
+    partition_repeatedly(Partition::OutgoingOnly);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn leader_that_cannot_receive_does_not_undo_its_successors_changes() {
-    if is_long_run() {
-        partition_repeatedly(Partition::IncomingOnly);
-    }
+    partition_repeatedly(Partition::IncomingOnly);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn partition_after_a_follower_restart_keeps_the_majority_in_service() {
-    if is_long_run() {
-        partition_repeatedly(Partition::AfterFollowerRestart);
-    }
+    partition_repeatedly(Partition::AfterFollowerRestart);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn partition_before_a_lease_renewal_keeps_the_majority_in_service() {
-    if is_long_run() {
-        partition_repeatedly(Partition::BeforeRenewal);
-    }
+    partition_repeatedly(Partition::BeforeRenewal);
 }
 
 #[test]

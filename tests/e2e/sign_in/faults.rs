@@ -142,7 +142,7 @@ fn invalid_token_flood_neither_overloads_the_provider_nor_blocks_other_calls() {
     latencies.sort();
     let median = latencies[latencies.len() / 2];
     eprintln!("{rejections:?} rejections; median latency of `hafleet status`: {median:?}");
-    // `make test` allows 10 s, because it takes few samples and shares the machine. `make test-long` allows 2 s.
+    // An ordinary run allows 10 s, because it takes few samples and shares the machine. `make test-long` allows 2 s.
     let limit = short_or_full(Duration::from_secs(10), Duration::from_secs(2));
     assert!(median < limit, "{latencies:?}");
     assert_fetches_are_rate_limited(&issuer, start);
