@@ -52,11 +52,15 @@ check: memory format lint-workspace ## the quick check: formatting, clippy and t
 
 .PHONY: check-more
 check-more: format lint-workspace build-tests ## check formatting, run clippy, and run all tests that do not need root
-	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests --unprivileged
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests unprivileged
 
 .PHONY: test
-test: build-tests ## run all tests; as root, this includes the end-to-end tests in network namespaces
-	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests
+test: build-tests ## run the unit tests and the fast tier of the others; as root, this includes end-to-end tests of each feature
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests fast
+
+.PHONY: test-slow
+test-slow: build-tests ## run the slow tier: the tests that take long or need the machine to themselves; most need root
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests slow
 
 .PHONY: build-tests
 build-tests: test-deps build-without-ec2 ## build the tests and the binaries that they run
@@ -161,10 +165,10 @@ lint-protocol: ## lint the protobuf files, and check them for breaking changes (
 	@scripts/check-protocol $(TOOLS)/buf
 
 .PHONY: lint-workflows
-lint-workflows: $(TOOLS)/actionlint/.complete ## check the CI workflow and script in deploy/ci (installs actionlint with Go)
+lint-workflows: $(TOOLS)/actionlint/.complete ## check the CI workflows and scripts (installs actionlint with Go)
 	@scripts/install-missing shellcheck:shellcheck
-	$(TOOLS)/actionlint/actionlint -ignore 'label "hafleet-(plan|apply)" is unknown' deploy/ci/github-actions.yml
-	shellcheck deploy/ci/hafleet-ci
+	$(TOOLS)/actionlint/actionlint -ignore 'label "hafleet-(plan|apply)" is unknown' deploy/ci/github-actions.yml .github/workflows/*.yml
+	shellcheck deploy/ci/hafleet-ci .ci/run scripts/run-tests
 
 $(TOOLS)/actionlint/.complete: scripts/install-actionlint
 	@$< $(dir $@)
@@ -183,7 +187,7 @@ haproxy-versions: ## install other HAProxy versions into .tools/haproxy, and rep
 	@scripts/install-haproxy-versions $(TOOLS)/haproxy $(VERSIONS)
 
 .PHONY: test-versions
-test-versions: test-deps haproxy-versions ## run the HAProxy and data plane tests against other HAProxy versions; VERSIONS="3.2 3.4"
+test-versions: test-deps haproxy-versions ## run the version-sensitive tests against other HAProxy versions; VERSIONS="3.2 3.4"
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  scripts/test-versions $(TOOLS)/haproxy $(VERSIONS)
 
@@ -251,7 +255,7 @@ test-install: test-deps ## test `cargo install --git`, and run the demo tests wi
 	@scripts/test-install
 
 .PHONY: release
-release: test-deps ## build, test and tag release VERSION=0.4.0, and print the remaining manual steps
+release: test-deps ## build and tag release VERSION=0.6.0; test, test-slow and test-long must have passed on its product code
 	@scripts/release $(VERSION)
 
 .PHONY: manual
