@@ -15,6 +15,10 @@ HAFLEET_WITHOUT_EC2 := $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/without-ec2/hafle
 # The packages that test builds select. Linking the benchmarks would only slow those builds down.
 TESTED := --workspace --exclude hafleet-benchmarks
 
+# Records that a suite has passed, for `make release`. The digest is taken before anything is built.
+PRODUCT_DIGEST := $(shell scripts/passed-suites digest)
+RECORD_PASS = scripts/passed-suites record $@ $(PRODUCT_DIGEST)
+
 # System dependencies of the build, the demo and the tests, as PROGRAM:PACKAGE or /PATH:PACKAGE for Debian and Ubuntu.
 # The etcd-client crate needs protoc at build time.
 BUILD_PROGRAMS := cc:gcc protoc:protobuf-compiler /usr/include/google/protobuf/descriptor.proto:libprotobuf-dev
@@ -57,10 +61,12 @@ check-more: format lint-workspace build-tests ## check formatting, run clippy, a
 .PHONY: test
 test: build-tests ## run the unit tests and the fast tier of the others; as root, this includes end-to-end tests of each feature
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests fast
+	@$(RECORD_PASS)
 
 .PHONY: test-slow
 test-slow: build-tests ## run the slow tier: the tests that take long or need the machine to themselves; most need root
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests slow
+	@$(RECORD_PASS)
 
 .PHONY: build-tests
 build-tests: test-deps build-without-ec2 ## build the tests and the binaries that they run
@@ -78,6 +84,7 @@ test-long: test-deps build ## run the fault, attack and alert tests with realist
 	HAFLEET_LONG=1 $(CARGO) nextest run --profile long -p hafleet-haproxy --test it
 	$(CARGO) nextest run --profile long --cargo-profile fast --run-ignored all -p hafleet-in-process-cluster
 	$(MAKE) test-rollouts
+	@$(RECORD_PASS)
 
 .PHONY: test-rollouts
 test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=… includes an agent from that Git revision
@@ -168,7 +175,7 @@ lint-protocol: ## lint the protobuf files, and check them for breaking changes (
 lint-workflows: $(TOOLS)/actionlint/.complete ## check the CI workflows and scripts (installs actionlint with Go)
 	@scripts/install-missing shellcheck:shellcheck
 	$(TOOLS)/actionlint/actionlint -ignore 'label "hafleet-(plan|apply)" is unknown' deploy/ci/github-actions.yml .github/workflows/*.yml
-	shellcheck deploy/ci/hafleet-ci .ci/run scripts/run-tests
+	shellcheck deploy/ci/hafleet-ci .ci/run scripts/passed-suites scripts/run-tests
 
 $(TOOLS)/actionlint/.complete: scripts/install-actionlint
 	@$< $(dir $@)
