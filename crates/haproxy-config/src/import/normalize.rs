@@ -18,7 +18,9 @@ use super::server::{MILLISECONDS, parse_duration};
 use super::tls::{OBSOLETE_OPTIONS, TlsContext};
 use super::words::{as_strs, words};
 use super::{SectionName, depends_on_server_order, http_check, may_enable_consistent_hashing};
-use crate::render::{CAPTURE_RING, is_blocklist_line, is_capture_line, is_maintenance_line};
+use crate::render::{
+    CAPTURE_RING, DELETE_HTTP_UPGRADE_RULE, is_blocklist_line, is_capture_line, is_maintenance_line,
+};
 use crate::text::{Inheritance, Section};
 
 /// The leading words of generated lines. Blocklist and capture lines are generated too, but are detected separately.
@@ -109,7 +111,11 @@ impl NormalizedSection {
             return;
         }
         let line = word_strs.join(" ");
-        if is_blocklist_line(&line) || is_capture_line(&line) || is_maintenance_line(&line) {
+        if is_blocklist_line(&line)
+            || is_capture_line(&line)
+            || is_maintenance_line(&line)
+            || line == DELETE_HTTP_UPGRADE_RULE
+        {
             return;
         }
         self.is_conditional |= word_strs[0] == ".if";

@@ -1,4 +1,5 @@
-//! *Early rules* precede the user's rules in a frontend: traffic capture, ACME challenge responses and the blocklist.
+//! *Early rules* precede the user's rules in a frontend: traffic capture, ACME challenge responses, the blocklist and the
+//! removal of unsafe upgrades.
 //!
 //! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
 
@@ -21,6 +22,11 @@ pub const USER_AGENT_DENY_RULE: &str = concat!(
     r#"http-request deny if { "str(any),map_str('${HAFLEET_MAPS}/user-agents.map')" -m found }"#,
     r#" { "req.fhdr(user-agent),bytes(0,1024),lower,be2hex(-,1),map_sub('${HAFLEET_MAPS}/user-agents.map')" -m found }"#,
 );
+
+/// The rule that removes an offer to switch to another HTTP version, or to TLS (RFC 2817). If the server accepted, the
+/// connection would become a tunnel, and its later requests would pass no rules. The client continues with HTTP/1.1.
+pub(crate) const DELETE_HTTP_UPGRADE_RULE: &str = "http-request del-header ^(connection|upgrade|http2-settings)$ -m reg \
+    if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9])(h2|http|tls) }";
 
 /// Renders [`USER_AGENT_MAP`]. Each of the lower-case `texts` is in hexadecimal, as `62-6F-74` for `bot`, so that the
 /// Runtime API receives no outside text.
@@ -116,8 +122,13 @@ pub(super) fn write_with_raw_lines(
     };
     rules.extend(tracking.map(|by_mode| by_mode[mode_index]));
     rules.push(BLOCKLIST_DENY_RULES[mode_index]);
-    if frontend.mode == Mode::Http && context.can_block_user_agents {
-        rules.push(USER_AGENT_DENY_RULE);
+    if frontend.mode == Mode::Http {
+        rules.extend(
+            context
+                .can_block_user_agents
+                .then_some(USER_AGENT_DENY_RULE),
+        );
+        rules.push(DELETE_HTTP_UPGRADE_RULE);
     }
     let write_early_rules = |lines: &mut Lines| {
         for rule in &rules {

@@ -120,7 +120,7 @@ pub(super) fn write_frontend(
     }
     forwarded::write_client_cert_headers(lines, path, frontend);
 
-    // The early rules (ACME challenges, blocklist and traffic capture) are written together with the `raw` lines.
+    // The early rules are written together with the `raw` lines.
     let counts_blocked_requests = early_rules::write_with_raw_lines(lines, path, frontend, context);
     if counts_blocked_requests {
         aux_files

@@ -1,6 +1,7 @@
 // A Node.js application for the spelling tests. Usage: app.js PORT PROTECTED HEADER... (see servers.rs).
 
 const http = require("node:http");
+const http2 = require("node:http2");
 const { posix } = require("node:path");
 const querystring = require("node:querystring");
 
@@ -20,8 +21,17 @@ function classify(request) {
   }
 }
 
-const server = http.createServer((request, response) => {
+function respond(request, response) {
   const values = headers.map((name) => request.headers[name] ?? "");
   response.end([classify(request), request.url, ...values].join("\n"), "latin1");
+}
+
+const server = http.createServer(respond);
+const h2c = http2.createServer(respond);
+// Accepts every upgrade. Whatever the offer is called, the connection continues as HTTP/2.
+server.on("upgrade", (request, socket) => {
+  const headers = ["Connection: Upgrade", `Upgrade: ${request.headers.upgrade}`, "Sec-WebSocket-Accept: unchecked"];
+  socket.write(["HTTP/1.1 101 Switching Protocols", ...headers, "", ""].join("\r\n"));
+  h2c.emit("connection", socket);
 });
 server.listen(port, "127.0.0.1");

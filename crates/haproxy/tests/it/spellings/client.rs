@@ -48,23 +48,44 @@ impl Request {
 
     /// Sends the request in cleartext on a new connection to the loopback `port`.
     pub(super) async fn send(&self, from: Ipv4Addr, port: u16, version: HttpVersion) -> Response {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.bind((from, 0).into()).unwrap();
-        let stream = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await;
+        let stream = connect(from, port).await;
         let response = match version {
-            HttpVersion::Http1 => self.send_http1(stream.unwrap()).await,
-            HttpVersion::Http2 => self.send_http2(stream.unwrap()).await,
+            HttpVersion::Http1 => self.send_http1(stream).await,
+            HttpVersion::Http2 => self.send_http2(stream).await,
         };
         response.unwrap_or_default()
     }
 
-    async fn send_http1(&self, mut stream: TcpStream) -> io::Result<Response> {
+    /// Sends the request, which offers an upgrade. After status 101, sends `next` over HTTP/2 on the same connection and
+    /// returns its response. Otherwise, returns the first status.
+    pub(super) async fn upgrade(&self, from: Ipv4Addr, port: u16, next: &Self) -> Response {
+        let mut stream = connect(from, port).await;
+        let text = self.http1_head() + "\r\n";
+        stream.write_all(text.as_bytes()).await.unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
+        }
+        match head.split(' ').nth(1).unwrap().parse().unwrap() {
+            101 => next.send_http2(stream).await.unwrap(),
+            status => Response {
+                status,
+                body: String::new(),
+            },
+        }
+    }
+
+    fn http1_head(&self) -> String {
         let Self { host, target, .. } = self;
         let mut text = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n");
         for (name, value) in &self.headers {
             text += &format!("{name}: {value}\r\n");
         }
-        text += "Connection: close\r\n\r\n";
+        text
+    }
+
+    async fn send_http1(&self, mut stream: TcpStream) -> io::Result<Response> {
+        let text = self.http1_head() + "Connection: close\r\n\r\n";
         stream.write_all(text.as_bytes()).await?;
         let mut bytes = Vec::new();
         // A reset after the response is not an error.
@@ -121,6 +142,13 @@ impl Request {
             }
         }
     }
+}
+
+async fn connect(from: Ipv4Addr, port: u16) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((from, 0).into()).unwrap();
+    let stream = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await;
+    stream.unwrap()
 }
 
 fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

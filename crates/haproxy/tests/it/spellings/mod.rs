@@ -7,6 +7,7 @@
 mod client;
 mod generate;
 mod servers;
+mod upgrades;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -100,7 +101,7 @@ impl Site {
             format!("{{name: {name}, servers: [{{name: s, address: 127.0.0.1, port: {port}}}]}}")
         });
         let (routes, backends) = (routes.join(", "), backends.join(", "));
-        // Every response from a server gets status 200, so any other status is HAProxy's.
+        // Every final response from a server gets status 200, so any other status is HAProxy's.
         let spec = format!(
             "version: 1
 backends: [{backends}]
@@ -112,7 +113,7 @@ frontends:
       - {{port: 444, tls: {{certificates: [site.pem], client_ca: ca.pem, client_header: X-Client-DN}}}}
       - {{port: 445, tls: {{certificates: [site.pem], client_ca: ca.pem, client_header: SSL_Client_Subject}}}}
     routes: [{routes}]
-    raw: [http-response set-status 200]
+    raw: ['http-response set-status 200 unless {{ status 101 }}']
     {fields}
 "
         );
