@@ -284,14 +284,16 @@ pub(super) fn write_rules(
         .end();
 }
 
+/// Returns the sample for the stick table's key. A text key is a digest, because HAProxy silently truncates long keys.
+/// The digest also keeps credentials out of the table. SHA-1 is the strongest one that every HAProxy build has.
 fn key_sample(lines: &mut Lines, path: &str, limit: &RateLimit) -> String {
     match limit.by {
         RateKey::Address => CLIENT_KEY.to_owned(),
-        RateKey::Path => PATH_KEY.to_owned(),
+        RateKey::Path => format!("{PATH_KEY},sha1"),
         RateKey::Header => {
             let name = limit.header.as_deref().unwrap_or_default();
             super::validate_name(lines, &format!("{path}.header"), name);
-            format!("req.fhdr({name})")
+            format!("req.fhdr({name}),sha1")
         }
     }
 }
@@ -401,7 +403,7 @@ pub(super) fn write_tables<'a>(
             match limit.by {
                 RateKey::Address => "stick-table type ipv6 size 100k expire",
                 RateKey::Header | RateKey::Path => {
-                    "stick-table type string len 128 size 100k expire"
+                    "stick-table type binary len 20 size 100k expire"
                 }
             },
         );
