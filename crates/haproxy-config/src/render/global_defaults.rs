@@ -1,6 +1,6 @@
 //! Renders the `global` and `defaults` sections. The first argument of `Lines::line` is the path of the spec field.
 
-use hafleet_model::spec::{Defaults, Frontend, Global, Mode, TimeSpan, Timeouts};
+use hafleet_model::spec::{Defaults, Frontend, Global, Growth, Mode, TimeSpan, Timeouts};
 
 use super::lines::{Lines, Mark};
 use crate::text::{keyword, plain_words};
@@ -11,7 +11,12 @@ const CLIENT_TIMEOUT: TimeSpan = TimeSpan::from_secs(30);
 
 /// Writes the `global` section (Configuration Manual, section 3). With `needs_bind_capability`, HAProxy can still bind
 /// ports below 1024 after dropping root.
-pub(super) fn write_global(lines: &mut Lines, global: &Global, needs_bind_capability: bool) {
+pub(super) fn write_global(
+    lines: &mut Lines,
+    global: &Global,
+    growth: Growth,
+    needs_bind_capability: bool,
+) {
     lines.section("global", "global").end();
     if let Some(maxconn) = global.maxconn {
         lines.line("global.maxconn", "maxconn").word(maxconn).end();
@@ -42,7 +47,33 @@ pub(super) fn write_global(lines: &mut Lines, global: &Global, needs_bind_capabi
     if needs_bind_capability {
         lines.line("global", "setcap cap_net_bind_service").end();
     }
+    write_buffer_sizes(lines, growth);
     write_raw(lines, "global", &global.raw);
+}
+
+/// Enlarges HAProxy's buffers by the `growth` of a message, so that clients and servers keep the room that they have by
+/// default. Small additions fit into the default sizes, beside the headers that hafleet generates.
+fn write_buffer_sizes(lines: &mut Lines, growth: Growth) {
+    // HAProxy's defaults (Configuration Manual, section 3.2).
+    const BUFFER_BYTES: usize = 16_384;
+    const RESERVE_BYTES: usize = 1_024;
+    const HEADERS: usize = 101;
+
+    if growth.bytes() > RESERVE_BYTES / 4 {
+        let extra = growth
+            .bytes()
+            .min(Growth::MAX_BYTES)
+            .next_multiple_of(1_024);
+        let buffer = BUFFER_BYTES + extra;
+        // HAProxy reserves at most half of a buffer.
+        let reserve = (RESERVE_BYTES + extra).min(buffer / 2);
+        lines.line("global", "tune.bufsize").word(buffer).end();
+        lines.line("global", "tune.maxrewrite").word(reserve).end();
+    }
+    if growth.headers > HEADERS / 8 {
+        let headers = HEADERS + growth.headers.min(Growth::MAX_BYTES).next_multiple_of(16);
+        lines.line("global", "tune.http.maxhdr").word(headers).end();
+    }
 }
 
 /// Writes the `defaults` section (Configuration Manual, section 4), and returns the position after its header. `raw`

@@ -62,7 +62,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{BindAddress, Diagnostic, Diagnostics, Frontend, Mode};
+use hafleet_model::spec::{BindAddress, Diagnostic, Diagnostics, Frontend, Growth, Mode};
 use hafleet_model::{Digest, Spec};
 
 use crate::certificates::InstalledCertificates;
@@ -363,7 +363,12 @@ fn render_structured(
     reject_duplicate_binds(spec, node)?;
     let ca_files = file_registry.register_ca_files(spec);
     let mut lines = Lines::with_files(file_registry);
-    global_defaults::write_global(&mut lines, &spec.global, http3::needs_bind_capability(spec));
+    global_defaults::write_global(
+        &mut lines,
+        &spec.global,
+        Growth::of(spec),
+        http3::needs_bind_capability(spec),
+    );
     if client_certificates::must_disable_resumption(spec) {
         lines.line("global", "tune.ssl.cachesize 0").end();
     }

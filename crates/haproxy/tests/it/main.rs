@@ -36,6 +36,7 @@ mod health;
 mod http3;
 mod import;
 mod import_equivalence;
+mod lengths;
 mod logging;
 mod lookup_equivalence;
 mod maintenance;

@@ -26,6 +26,7 @@ mod kubernetes;
 mod load;
 pub mod load_balancer;
 mod loss;
+mod message_size;
 mod network;
 mod network_list;
 mod overlap;
@@ -85,6 +86,7 @@ pub use load::{
 };
 pub use load_balancer::LoadBalancer;
 pub use loss::{removed_servers, service_losses};
+pub use message_size::Growth;
 pub use network::Network;
 pub use network_list::{NetworkList, parse_networks};
 pub use overlap::is_under_path;

@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{
-    Access, Backend, Conditions, Diagnostic, Diagnostics, HostPolicy, LoadedSpec, NodeAddress,
-    PublishedName, RateLimit, Redirect, Route, Routing, Spec, SpecFile,
+    Access, Backend, Diagnostic, Diagnostics, LoadedSpec, NodeAddress, PublishedName, Routing,
+    Spec, SpecFile,
 };
 
 pub use guards::check_guards;
@@ -89,37 +89,17 @@ pub fn hash_type_warnings(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic
 fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     let frontends = spec.frontends.iter().enumerate();
     frontends.flat_map(|(frontend_index, frontend)| {
-        let rules = frontend.routes.iter().map(Route::conditions);
-        let routes = hosts_in_list(frontend_index, "routes", rules);
-        let rules = frontend.redirects.iter().map(Redirect::conditions);
-        let redirects = hosts_in_list(frontend_index, "redirects", rules);
-        let rules = frontend.access.iter().map(Access::conditions);
-        let access = hosts_in_list(frontend_index, "access", rules);
-        let rules = frontend.rate_limits.iter().map(RateLimit::conditions);
-        let limits = hosts_in_list(frontend_index, "rate_limits", rules);
-        let rules = frontend.host_policies.iter().map(HostPolicy::conditions);
-        let policies = hosts_in_list(frontend_index, "host_policies", rules);
-        routes
-            .chain(redirects)
-            .chain(access)
-            .chain(limits)
-            .chain(policies)
-    })
-}
-
-fn hosts_in_list<'a>(
-    frontend_index: usize,
-    list_name: &'static str,
-    rules: impl Iterator<Item = Conditions<'a>>,
-) -> impl Iterator<Item = (String, &'a str)> {
-    rules.enumerate().flat_map(move |(index, conditions)| {
-        let hosts = conditions.hosts_by_field();
-        hosts.map(move |(field, host)| {
-            (
-                format!("frontends[{frontend_index}].{list_name}[{index}].{field}"),
-                host,
-            )
-        })
+        frontend
+            .rule_conditions()
+            .flat_map(move |(list, index, conditions)| {
+                let hosts = conditions.hosts_by_field();
+                hosts.map(move |(field, host)| {
+                    (
+                        format!("frontends[{frontend_index}].{list}[{index}].{field}"),
+                        host,
+                    )
+                })
+            })
     })
 }
 
@@ -130,7 +110,7 @@ fn invalid_hosts(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
         .filter(|(_, host)| !is_valid_host(host) && !existing.contains(host))
         .map(|(path, host)| {
             let message = format!(
-                "{host:?} is not a valid request host: use a DNS name such as www.example.com or \
+                "{host:?} is not a valid request host: use a DNS name of up to 253 characters, such as www.example.com or \
                  *.example.com, or an IP address such as 192.0.2.1 or [2001:db8::1], without a port"
             );
             Diagnostic::new(path, message)

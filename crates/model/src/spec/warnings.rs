@@ -6,6 +6,7 @@ use hafleet_haproxy_text::plain_words;
 
 use super::certificate_warnings::certificate_warnings;
 use super::kubernetes::kubernetes_warnings;
+use super::message_size::reserve_warning;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
 use super::{Conditions, Diagnostic, Frontend, LogFormat, RateKey, Route, ShareBy, Spec};
@@ -15,6 +16,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     let mut warnings = certificate_warnings(spec);
     warnings.extend(kubernetes_warnings(spec));
     warnings.extend(json_log_warnings(spec));
+    warnings.extend(reserve_warning(spec));
     warnings.extend(ci_rule_warnings(spec));
     warnings.extend(wildcard_warnings(spec));
     warnings.extend(resilience_warnings(spec));

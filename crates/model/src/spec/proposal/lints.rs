@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::binds::port_conflicts;
 use super::{Spec, verbatim_texts};
 use crate::spec::load_balancer::{Policy, SECURITY_POLICIES};
+use crate::spec::message_size::{excessive_growth, oversized_texts};
 use crate::spec::{Condition, Diagnostic, Frontend, LoadBalancer, Redirect};
 
 /// The names of session cookies in common application frameworks, in lowercase.
@@ -42,6 +43,8 @@ fn find_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     mistakes.extend(port_conflicts(spec));
     mistakes.extend(elb_mistakes(spec));
     mistakes.extend(line_breaks_in_raw_lines(spec));
+    mistakes.extend(excessive_growth(spec));
+    mistakes.extend(oversized_texts(spec));
     mistakes
 }
 

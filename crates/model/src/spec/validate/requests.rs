@@ -344,8 +344,9 @@ impl Validator<'_> {
     pub(super) fn check_header_name(&mut self, path: &str, name: &str) {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 128 || !name.chars().all(is_name_char) {
-            let message =
-                format!("{name:?} is not a valid header name: use A-Z, a-z, 0-9, '-', '_' and '.'");
+            let message = format!(
+                "{name:?} is not a valid header name: use up to 128 characters from A-Z, a-z, 0-9, '-', '_' and '.'"
+            );
             self.error(path, message);
         }
     }
