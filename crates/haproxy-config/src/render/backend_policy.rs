@@ -67,8 +67,14 @@ impl BackendPolicies<'_> {
         for (path, policy, scope, _) in &policies {
             headers::write_request_headers(lines, path, *policy, scope);
         }
+        // All routes to the backend of a fixed response have that response.
+        let response = self
+            .routes
+            .values()
+            .find_map(|tagged| tagged.route.respond.as_ref());
+        let own_status = response.map(|response| response.status);
         for (path, policy, scope, _) in policies.iter().rev() {
-            headers::write_response_headers(lines, path, *policy, scope, None);
+            headers::write_response_headers(lines, path, *policy, scope, None, own_status);
         }
         maps.into_maps()
     }

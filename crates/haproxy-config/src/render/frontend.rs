@@ -263,6 +263,7 @@ fn write_request_rules(
             *policy,
             scope,
             Some(SchemeSource::for_frontend(frontend)),
+            None,
         );
     }
 }

@@ -6,87 +6,122 @@ use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use super::scope::Scope;
 
-/// The HAProxy actions that modify headers in one direction.
-struct HeaderActions {
-    set: &'static str,
-    add: &'static str,
-    remove: &'static str,
-}
-
-const REQUEST_ACTIONS: HeaderActions = HeaderActions {
-    set: "http-request set-header",
-    add: "http-request add-header",
-    remove: "http-request del-header",
-};
-
-/// `http-after-response` also applies to responses that HAProxy generates, such as redirects.
-const RESPONSE_ACTIONS: HeaderActions = HeaderActions {
-    set: "http-after-response set-header",
-    add: "http-after-response add-header",
-    remove: "http-after-response del-header",
-};
-
 pub(super) fn write_request_headers(
     lines: &mut Lines,
     path: &str,
     policy: Policy<'_>,
     scope: &Scope<'_>,
 ) {
-    if policy.request_headers.changes_host() {
+    let headers = policy.request_headers;
+    if headers.changes_host() {
         super::maintenance::write_host_copy(lines, path);
     }
-    write_changes(
-        lines,
-        (path, "request_headers"),
-        policy.request_headers,
-        &REQUEST_ACTIONS,
-        scope,
-    );
+    for change in changes(headers) {
+        scope.end_rule(
+            change.append(lines.line(&format!("{path}.request_headers"), "http-request")),
+        );
+    }
 }
 
 /// Writes HSTS and the response headers. In a backend, `scheme` is `None`, because several frontends may lead to it.
+/// `own_status` is the status of the route's `respond`, which does not count as an error.
+///
+/// `http-after-response` also applies to responses that HAProxy generates, such as redirects.
 pub(super) fn write_response_headers(
     lines: &mut Lines,
     path: &str,
     policy: Policy<'_>,
     scope: &Scope<'_>,
     scheme: Option<SchemeSource>,
+    own_status: Option<u16>,
 ) {
     if let Some(hsts) = policy.hsts {
         write_hsts(lines, &format!("{path}.hsts"), hsts, scope, scheme);
     }
-    write_changes(
-        lines,
-        (path, "response_headers"),
-        policy.response_headers,
-        &RESPONSE_ACTIONS,
-        scope,
-    );
+    for change in changes(policy.response_headers) {
+        let path = format!("{path}.response_headers");
+        let on_errors = change.for_errors();
+        if on_errors == Some(change) {
+            scope.end_rule(change.append(lines.line(&path, "http-after-response")));
+            continue;
+        }
+        for (change, opening) in [(Some(change), "{"), (on_errors, "!{")] {
+            let Some(change) = change else { continue };
+            let line = change.append(lines.line(&path, "http-after-response"));
+            let line = scope
+                .append(line.literal("if"))
+                .literal(opening)
+                .literal("status 100:399");
+            own_status
+                .into_iter()
+                .fold(line, Line::word)
+                .literal("}")
+                .end();
+        }
+    }
 }
 
-fn write_changes(
-    lines: &mut Lines,
-    (path, field): (&str, &str),
-    headers: &Headers,
-    actions: &HeaderActions,
-    scope: &Scope<'_>,
-) {
-    if headers.is_empty() {
-        return;
-    }
-    let path = format!("{path}.{field}");
-    for name in &headers.remove {
-        scope.end_rule(lines.line(&path, actions.remove).word(name));
-    }
-    for (action, headers) in [(actions.set, &headers.set), (actions.add, &headers.add)] {
-        for (name, value) in headers {
-            let line = lines.line(&path, action).word(name);
+/// One change to a header. `value` is `None` if the header is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct HeaderChange<'a> {
+    action: &'static str,
+    name: &'a str,
+    value: Option<&'a str>,
+}
+
+fn changes(headers: &Headers) -> impl Iterator<Item = HeaderChange<'_>> {
+    let removed = headers.remove.iter().map(|name| ("del-header", name, None));
+    let set = headers
+        .set
+        .iter()
+        .map(|(name, value)| ("set-header", name, Some(value)));
+    let added = headers
+        .add
+        .iter()
+        .map(|(name, value)| ("add-header", name, Some(value)));
+    removed
+        .chain(set)
+        .chain(added)
+        .map(|(action, name, value)| HeaderChange {
+            action,
+            name,
+            value: value.map(String::as_str),
+        })
+}
+
+impl HeaderChange<'_> {
+    fn append<'l>(self, line: Line<'l>) -> Line<'l> {
+        let line = line.literal(self.action).word(self.name);
+        match self.value {
+            None => line,
             // An empty word would end the line, and so drop the condition.
-            scope.end_rule(match value.is_empty() {
-                true => line.literal("%[str()]"),
-                false => line.format_word(value),
-            });
+            Some("") => line.literal("%[str()]"),
+            Some(value) => line.format_word(value),
         }
+    }
+
+    /// Returns the change for a response with an error status. A caching header keeps only its restrictions there,
+    /// because a cached error would outlast its cause.
+    fn for_errors(self) -> Option<Self> {
+        let name = self.name.to_ascii_lowercase();
+        // The suffix also covers the headers for CDNs (RFC 9213).
+        let is_about_caching =
+            name.ends_with("cache-control") || ["expires", "surrogate-control"].contains(&&*name);
+        let Some(value) = self.value.filter(|_| is_about_caching) else {
+            return Some(self);
+        };
+        let has = |wanted| {
+            value
+                .split(',')
+                .any(|directive| directive.trim().eq_ignore_ascii_case(wanted))
+        };
+        if has("no-store") || has("no-cache") {
+            return Some(self);
+        }
+        has("private").then_some(Self {
+            value: Some("private"),
+            ..self
+        })
     }
 }
 

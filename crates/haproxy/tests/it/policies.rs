@@ -99,3 +99,67 @@ backends: [{{name: app, rate_limits: [{backend_limits}]}}]"
         );
     });
 }
+
+#[test]
+fn errors_get_only_the_caching_headers_that_restrict_caching() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let cases = [
+            ("Cache-Control", "public, max-age=31536000", None),
+            ("cache-control", "private, max-age=600", Some("private")),
+            (
+                "Cache-Control",
+                "max-age=0, No-Store",
+                Some("max-age=0, No-Store"),
+            ),
+            ("Cache-Control", "no-cache", Some("no-cache")),
+            ("CDN-Cache-Control", "max-age=600", None),
+            ("Expires", "Thu, 31 Dec 2037 23:55:55 GMT", None),
+            ("X-Frame-Options", "DENY", Some("DENY")),
+        ];
+        let (mut routes, mut hosts) = (String::new(), String::new());
+        for (index, (name, value, _)) in cases.iter().enumerate() {
+            let headers = format!("response_headers: {{set: {{{name}: '{value}'}}}}");
+            hosts += &format!("{{hosts: [host{index}], {headers}}}, ");
+            for (path, destination) in [
+                ("up", "backend: app"),
+                ("down", "backend: down"),
+                (
+                    "gone",
+                    "respond: {status: 410}, rate_limits: [{requests: 1, per: 1h}]",
+                ),
+            ] {
+                routes +=
+                    &format!("{{host: route{index}, path: /{path}, {destination}, {headers}}}, ");
+            }
+        }
+        let text = format!(
+            "version: 1
+frontends:
+- name: web
+  binds: [{{port: 8080}}]
+  host_policies: [{hosts}]
+  routes: [{routes}{{path: /up, backend: app}}]
+  default_backend: down
+{}- {{name: down}}",
+            echo_backends(&[("app", "")]).await
+        );
+        apply(&mut proxy, &text, 1).await;
+        for (index, (name, value, on_errors)) in cases.into_iter().enumerate() {
+            let name = name.to_ascii_lowercase();
+            // HAProxy's own error pages have this header.
+            let on_errors = on_errors.or((name == "cache-control").then_some("no-cache"));
+            for (url, expected) in [
+                (format!("host{index}/up"), (200, Some(value))),
+                (format!("host{index}/down"), (503, on_errors)),
+                (format!("route{index}/up"), (200, Some(value))),
+                (format!("route{index}/down"), (503, on_errors)),
+                (format!("route{index}/gone"), (410, Some(value))),
+                (format!("route{index}/gone"), (429, on_errors)),
+            ] {
+                let response = get(&url, &[]).await;
+                assert_eq!((response.status, response.header(&name)), expected, "{url}");
+            }
+        }
+    });
+}
