@@ -6,6 +6,10 @@ use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use super::scope::Scope;
 
+/// The condition for a CORS preflight request.
+pub(super) const IS_PREFLIGHT: &str =
+    "{ method OPTIONS } { req.hdr(access-control-request-method) -m found }";
+
 pub(super) fn write_request_headers(
     lines: &mut Lines,
     path: &str,
@@ -172,28 +176,33 @@ pub(super) fn write_cors(
 ) {
     let path = format!("{path}.cors");
     let origin = format!("var(txn.hafleet_origin{level})");
-    let end_if_allowed = |line: Line<'_>| {
-        scope
-            .append(line)
+    // With `*`, no header depends on the request's origin, so that a cache can reuse a response for any client.
+    let allows_any_origin = cors.allows_any_origin();
+    let end_if_allowed = |line: Line<'_>| match allows_any_origin {
+        true => scope.end_rule(line),
+        false => scope
+            .append(line.literal("if"))
             .literal("{")
             .word(&origin)
             .literal("-m found }")
-            .end();
+            .end(),
     };
-    // Store the origin if it is allowed.
-    let allows_any_origin = cors.origins.iter().any(|origin| origin == "*");
-    let line = lines
-        .line(&path, "http-request")
-        .word(format!("set-{origin}"));
-    let line = scope.append(line.literal("req.hdr(origin) if"));
-    match allows_any_origin {
-        true => line.literal("{ req.hdr(origin) -m found }").end(),
-        false => {
-            let line = line.literal("{ req.hdr(origin) -i -m str --");
-            let origins = cors.origins.iter();
-            let line = origins.fold(line, Line::pattern);
-            line.literal("}").end();
-        }
+    let allowed_origin = match allows_any_origin {
+        true => "req.hdr(origin)",
+        false => &origin,
+    };
+    if !allows_any_origin {
+        // Store the origin if it is allowed.
+        let line = lines
+            .line(&path, "http-request")
+            .word(format!("set-{origin}"));
+        let line = scope.append(line.literal("req.hdr(origin) if"));
+        let line = line.literal("{ req.hdr(origin) -i -m str --");
+        cors.origins
+            .iter()
+            .fold(line, Line::pattern)
+            .literal("}")
+            .end();
     }
 
     // Respond to preflight requests.
@@ -208,11 +217,14 @@ pub(super) fn write_cors(
         Some(headers) => line.format_word(&headers.join(", ")),
         None => line.literal("%[req.fhdr(access-control-request-headers)]"),
     };
-    end_if_allowed(
-        line.literal("hdr Access-Control-Max-Age")
-            .word(cors.max_age.duration().as_secs())
-            .literal("if { method OPTIONS } { req.hdr(access-control-request-method) -m found }"),
-    );
+    let line = line
+        .literal("hdr Access-Control-Max-Age")
+        .word(cors.max_age.duration().as_secs());
+    let line = scope.append(line.literal("if").literal(IS_PREFLIGHT));
+    line.literal("{")
+        .word(allowed_origin)
+        .literal("-m found }")
+        .end();
 
     // Add the response headers.
     let line = lines.line(
@@ -223,11 +235,11 @@ pub(super) fn write_cors(
         true => line.literal("*"),
         false => line.word(format!("%[{origin}]")),
     };
-    end_if_allowed(line.literal("if"));
+    end_if_allowed(line);
     if cors.credentials {
         end_if_allowed(lines.line(
             &path,
-            "http-after-response set-header Access-Control-Allow-Credentials true if",
+            "http-after-response set-header Access-Control-Allow-Credentials true",
         ));
     }
     if !cors.expose.is_empty() {
@@ -235,7 +247,7 @@ pub(super) fn write_cors(
             &path,
             "http-after-response set-header Access-Control-Expose-Headers",
         );
-        end_if_allowed(line.format_word(&cors.expose.join(", ")).literal("if"));
+        end_if_allowed(line.format_word(&cors.expose.join(", ")));
     }
     if !allows_any_origin {
         scope.end_rule(lines.line(&path, "http-after-response add-header Vary Origin"));

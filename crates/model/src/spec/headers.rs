@@ -137,6 +137,10 @@ pub struct Cors {
 }
 
 impl Cors {
+    pub fn allows_any_origin(&self) -> bool {
+        self.origins.iter().any(|origin| origin == "*")
+    }
+
     fn default_methods() -> Vec<String> {
         let methods = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"];
         methods.map(str::to_owned).into()

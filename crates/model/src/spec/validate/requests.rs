@@ -311,12 +311,11 @@ impl Validator<'_> {
     }
 
     fn check_cors(&mut self, path: &str, cors: &Cors) {
-        let allows_any_origin = cors.origins.iter().any(|origin| origin == "*");
         if cors.origins.is_empty() {
             let message = "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
             self.error(format!("{path}.origins"), message);
         }
-        if allows_any_origin && cors.credentials {
+        if cors.allows_any_origin() && cors.credentials {
             let message = "browsers do not allow credentials with the origin \"*\": list specific origins in `origins`";
             self.error(format!("{path}.credentials"), message);
         }
