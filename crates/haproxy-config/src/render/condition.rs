@@ -4,7 +4,7 @@
 //! `txn.hafleet_host`. For prefix matches, a slash is appended to the request's path. The route maps
 //! ([`super::routes`]) use keys of the same form.
 //!
-//! Routes and redirects match the path as sent. Access rules and rate limits match a normalised copy ([`super::paths`]).
+//! Routes and redirects match the path as sent. Access rules and rate limits also match a normalised copy ([`super::paths`]).
 
 use std::net::Ipv6Addr;
 

@@ -11,6 +11,10 @@
 //! | `txn.hafleet_path_key`, only set for `by: path` | `ambiguous` | `ambiguous` |
 //! | `txn.hafleet_ambiguous`, `txn.hafleet_traversal` | not set | `/a/../b/` |
 //! | `txn.hafleet_unambiguous` | `/A//%62;v=1/` | not set |
+//! | `txn.hafleet_segments`, only set for `path_regex` and with `txn.hafleet_decoded` | `/a/b/` | `/a/../b/` |
+//!
+//! A rule matches at least the requests that its conditions match in a route. A prefix or an exact path is normalised
+//! like the request, which ensures that. A suffix or a regex cannot be normalised, so it is also tested as in a route.
 //!
 //! Clients control the input. No step makes a path longer, because HAProxy would silently truncate it, and no regex
 //! repeats a group without bound, because exhausting PCRE's stack counts as a mismatch.
@@ -58,6 +62,14 @@ const EMPTY_SEGMENT: &str =
 /// `url_dec` fail, so it becomes `*`.
 const DECODE: &str =
     r#"regsub("%([01][0-9a-f]|23|3f)",;,gi),regsub("%(?![0-9a-f]{2})",*,gi),url_dec"#;
+
+/// Normalises the path like a server that splits it at `/` before it decodes the segments, so that `/group%2Fproject`
+/// remains one segment. An encoded slash or control character, and a stray `%`, become `*`.
+const SET_SEGMENTS: &str = concat!(
+    r#"http-request set-var(txn.hafleet_segments) 'path,regsub(";[^/]*",,g),regsub(/+,/,g),"#,
+    r#"regsub("%(2f|[01][0-9a-f]|(?![0-9a-f]{2}))",*,gi),url_dec,lower,rtrim(/),concat(/)'"#,
+    " if { var(txn.hafleet_decoded) -m found }",
+);
 
 /// The regex for a character at which a server may end a segment of a decoded path.
 const DELIMITER: &str = r"[/\\;]";
@@ -167,6 +179,12 @@ pub(super) fn write_rules(
             if !{ var(txn.hafleet_ambiguous) -m found }";
         lines.line(spec_path, rule).end();
     }
+    let mut conditions = rules.iter().flat_map(|rule| rule.conditions.iter());
+    if engine == RegexEngine::Pcre
+        && conditions.any(|condition| matches!(condition, Condition::PathRegex(_)))
+    {
+        lines.line(spec_path, SET_SEGMENTS).end();
+    }
     for rule in &rules {
         for condition in rule.conditions.iter() {
             if let Some(name) = acl_name(&rule.name, condition) {
@@ -272,11 +290,17 @@ impl PathAcl<'_> {
             }
             Condition::PathSuffix(suffixes) => {
                 for suffix in suffixes {
+                    self.line("path -i -m end --").word(suffix).end();
                     self.write_suffix(&suffix.to_ascii_lowercase());
                 }
             }
             Condition::PathRegex(regex) => {
                 for start in [
+                    // Ignoring case can also lose a match, as with `[^a-z]`.
+                    "path -m reg --",
+                    "path -i -m reg --",
+                    "var(txn.hafleet_segments) -i -m reg --",
+                    "var(txn.hafleet_segments),rtrim(/) -i -m reg --",
                     "var(txn.hafleet_normalized) -i -m reg --",
                     "var(txn.hafleet_normalized),rtrim(/) -i -m reg --",
                 ] {

@@ -61,6 +61,21 @@ fn access_rules_match_every_spelling_of_their_prefix() {
 }
 
 #[test]
+fn regex_and_suffix_also_match_the_path_as_sent() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let rules = "access: [{path_regex: '^/projects/[^/]+/variables$', deny: all}, {path_regex: '^/a%2Cb', deny: all}, \
+            {path_regex: ';debug', deny: all}, {path_regex: '^/id/[^a-z]', deny: all}, {path_suffix: [.bak], deny: all}]";
+        apply(&mut proxy, &spec(rules), 1).await;
+        let denied = "/projects/42/variables /projects/a%2Fb/variables /projects/a%2fb/%76ariables /Projects//a%2Fb/variables/
+            /projects/%23a/%76ariables /a%2Cb /a%2cb /x;debug /id/A /x;y.bak /x%23y.BAK /x.bak/y";
+        assert_status("a", "403", denied).await;
+        let allowed = "/projects/a%2Fb/issues /projects/a/b/variables /x;v=1 /id/a /x.bakery";
+        assert_status("a", "200", allowed).await;
+    });
+}
+
+#[test]
 fn rate_limits_count_every_spelling_and_exempt_only_unambiguous_paths() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
