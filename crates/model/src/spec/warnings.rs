@@ -9,7 +9,10 @@ use super::kubernetes::kubernetes_warnings;
 use super::message_size::reserve_warning;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
-use super::{Conditions, Diagnostic, Frontend, LogFormat, RateKey, Route, ShareBy, Spec};
+use super::{
+    Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, RateLimit, Route, ShareBy,
+    Spec,
+};
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
 pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
@@ -24,6 +27,84 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));
     warnings.extend(avoidable_limit_warnings(spec));
     warnings.extend(stripped_scheme_warnings(spec));
+    visit_rules(spec, |path, conditions| {
+        warnings.extend(literal_asterisk_warnings(path, conditions));
+    });
+    warnings
+}
+
+/// Calls `visit` with the field path and the conditions of each route, redirect, access rule and rate limit.
+fn visit_rules(spec: &Spec, mut visit: impl FnMut(&str, &Conditions<'_>)) {
+    let mut visit_rule = |path: &str, conditions: Conditions<'_>, limits: &[RateLimit]| {
+        visit(path, &conditions);
+        for (index, limit) in limits.iter().enumerate() {
+            visit(&format!("{path}.rate_limits[{index}]"), &limit.conditions());
+        }
+    };
+    for (index, frontend) in spec.frontends.iter().enumerate() {
+        let path = format!("frontends[{index}]");
+        visit_rule(&path, Conditions::default(), &frontend.rate_limits);
+        for (index, route) in frontend.routes.iter().enumerate() {
+            visit_rule(
+                &format!("{path}.routes[{index}]"),
+                route.conditions(),
+                &route.rate_limits,
+            );
+        }
+        for (index, policy) in frontend.host_policies.iter().enumerate() {
+            visit_rule(
+                &format!("{path}.host_policies[{index}]"),
+                policy.conditions(),
+                &policy.rate_limits,
+            );
+        }
+        for (index, redirect) in frontend.redirects.iter().enumerate() {
+            visit_rule(
+                &format!("{path}.redirects[{index}]"),
+                redirect.conditions(),
+                &[],
+            );
+        }
+        for (index, access) in frontend.access.iter().enumerate() {
+            visit_rule(&format!("{path}.access[{index}]"), access.conditions(), &[]);
+        }
+    }
+    for (index, backend) in spec.backends.iter().enumerate() {
+        visit_rule(
+            &format!("backends[{index}]"),
+            Conditions::default(),
+            &backend.rate_limits,
+        );
+    }
+}
+
+/// Warns about URL paths with a `*` in the rule at `path`. Other proxies read `/admin/*` as a pattern.
+fn literal_asterisk_warnings(path: &str, conditions: &Conditions<'_>) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    for condition in conditions.iter() {
+        let prefix_field = match condition {
+            Condition::Path(_) | Condition::PathPrefix(_) => "path_prefix",
+            Condition::ExceptPaths(_) => "except_paths",
+            _ => continue,
+        };
+        for value in condition
+            .values()
+            .iter()
+            .filter(|value| value.contains('*'))
+        {
+            let remedy = match value.trim_end_matches(['*', '/']) {
+                "" => format!("use / in `{prefix_field}`, which covers every path"),
+                prefix if !prefix.contains('*') => {
+                    format!("use {prefix} in `{prefix_field}`, which covers every path below it")
+                }
+                _ => "list the paths, or use `path_suffix` or `path_regex`".to_owned(),
+            };
+            warnings.push(Diagnostic::new(
+                format!("{path}.{}", condition.field()),
+                format!("{value:?} matches only a literal `*`: {remedy}"),
+            ));
+        }
+    }
     warnings
 }
 
@@ -259,6 +340,38 @@ backends: [{{name: sticky, cookie: {{name: S}}}}, {{name: new}}]"
                     .zip(expected)
                     .all(|(warning, text)| warning.message.contains(text)),
                 "{found:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn asterisk_in_a_path_causes_a_warning() {
+        let text = "version: 1
+frontends:
+- name: web
+  binds: [{port: 80}]
+  routes: [{path: /*.css, backend: app}, {host: '*.a.test', path_regex: '^/a.*', backend: app}]
+  redirects: [{scheme: https, except_paths: [/a, /b/**]}]
+  access: [{path_prefix: /admin/*, deny: all}]
+  host_policies: [{hosts: [a.test], rate_limits: [{path: /*, requests: 1, per: 1s}]}]
+backends: [{name: app, rate_limits: [{path: /login*, requests: 1, per: 1s}]}]";
+        let expected = [
+            ("routes[0].path", "or use `path_suffix`"),
+            ("host_policies[0].rate_limits[0].path", "use / in"),
+            ("redirects[0].except_paths", "use /b in `except_paths`"),
+            ("access[0].path_prefix", "use /admin in `path_prefix`"),
+            (
+                "backends[0].rate_limits[0].path",
+                "use /login in `path_prefix`",
+            ),
+        ];
+        let found = warnings(&load(text).unwrap().spec);
+        assert_eq!(found.len(), expected.len(), "{found:?}");
+        for (warning, (field, remedy)) in found.iter().zip(expected) {
+            let text = warning.to_string();
+            assert!(
+                text.contains(&format!("{field}: ")) && text.contains(remedy),
+                "{text}"
             );
         }
     }
