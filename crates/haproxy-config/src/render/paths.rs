@@ -245,7 +245,9 @@ fn write_variables(lines: &mut Lines, spec_path: &str, engine: RegexEngine) {
         concat!(
             "http-request set-var(txn.hafleet_ambiguous) var(txn.hafleet_decoded)",
             " if { var(txn.hafleet_traversal) -m found }",
-            r" || { var(txn.hafleet_decoded) -m sub ; } { path -m reg -i '\\|%(25|2f|5c)' }",
+            " || { var(txn.hafleet_decoded) -m sub ; }",
+            // `%25` starts a second escape only before two hex digits, which may be encoded themselves.
+            r" { path -m reg -i '\\|%(2f|5c|25([0-9a-f]|%3[0-9]|%[46][1-6]){2})' }",
         ),
         "http-request set-var(txn.hafleet_normalized) str(ambiguous) if { var(txn.hafleet_ambiguous) -m found }",
     ] {

@@ -76,6 +76,25 @@ fn regex_and_suffix_also_match_the_path_as_sent() {
 }
 
 #[test]
+fn encoded_percent_sign_is_ambiguous_only_if_it_starts_an_escape() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        // A regex matches every ambiguous path.
+        apply(
+            &mut proxy,
+            &spec("access: [{path_regex: never, deny: all}]"),
+            1,
+        )
+        .await;
+        let ordinary =
+            "/Invoice%20%2312%2019%25%20VAT.pdf /a%3F100%25 /a;b%25c /a;b%25cz /a;%25%25";
+        assert_status("a", "200", ordinary).await;
+        let ambiguous = "/a;b%252fc /a;b%25%32Fc /a;b%252%66c /a;b%25%35%43c /a%253Bb /a%23b%2Fc";
+        assert_status("a", "403", ambiguous).await;
+    });
+}
+
+#[test]
 fn rate_limits_count_every_spelling_and_exempt_only_unambiguous_paths() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
