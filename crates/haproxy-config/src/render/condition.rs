@@ -19,14 +19,16 @@ use super::paths::{self, UNAMBIGUOUS_PATH};
 pub(super) struct Matcher<'a> {
     conditions: Conditions<'a>,
     origin: String,
-    /// If the rule protects something: its name, from which the names of its path ACLs derive.
-    protected: Option<String>,
+    /// The rule's name, from which the names of its ACLs derive.
+    name: String,
+    is_protecting: bool,
     networks: Option<NetworkList>,
     except_networks: Option<NetworkList>,
 }
 
 impl<'a> Matcher<'a> {
     /// Prepares the `conditions` of the rule at `origin`. `name`, such as `route:3`, must be unique within the section.
+    /// Writes the ACLs for `query`.
     pub(super) fn new(
         lines: &mut Lines,
         origin: &str,
@@ -42,13 +44,15 @@ impl<'a> Matcher<'a> {
                 Condition::ExceptNetworks(list) => {
                     except_networks = Some(maps.add_networks(&format!("except:{name}"), list));
                 }
+                Condition::Query(values) => write_query_acls(lines, origin, name, values),
                 _ => {}
             }
         }
         Self {
             conditions,
             origin: origin.to_owned(),
-            protected: None,
+            name: name.to_owned(),
+            is_protecting: false,
             networks,
             except_networks,
         }
@@ -63,14 +67,13 @@ impl<'a> Matcher<'a> {
         maps: &mut ProxyMaps<'_>,
     ) -> Self {
         Self {
-            protected: Some(name.to_owned()),
+            is_protecting: true,
             ..Self::new(lines, origin, name, conditions, maps)
         }
     }
 
     pub(super) fn matches_all(&self) -> bool {
-        let is_protected_root =
-            |condition| self.protected.is_some() && paths::is_root_prefix(condition);
+        let is_protected_root = |condition| self.is_protecting && paths::is_root_prefix(condition);
         self.conditions.iter().all(is_protected_root)
     }
 
@@ -82,9 +85,8 @@ impl<'a> Matcher<'a> {
     }
 
     fn append_condition<'l>(&self, line: Line<'l>, condition: Condition<'_>) -> Line<'l> {
-        let is_protected = self.protected.is_some();
-        if let Some(name) = &self.protected {
-            if let Some(acl) = paths::acl_name(name, condition) {
+        if self.is_protecting {
+            if let Some(acl) = paths::acl_name(&self.name, condition) {
                 return line.word(acl);
             }
             if paths::is_root_prefix(condition) {
@@ -107,7 +109,7 @@ impl<'a> Matcher<'a> {
             Condition::PathSuffix(suffixes) => append_acl(line, "{ path -m end --", suffixes),
             Condition::PathRegex(regex) => append_acl(line, "{ path -m reg --", [regex]),
             // Some servers accept a method in lower case.
-            Condition::Methods(methods) if is_protected => append_acl(
+            Condition::Methods(methods) if self.is_protecting => append_acl(
                 line,
                 "{ method,lower -m str --",
                 methods.iter().map(|method| method.to_ascii_lowercase()),
@@ -119,12 +121,9 @@ impl<'a> Matcher<'a> {
             Condition::ExceptHeaders(values) => {
                 self.append_values(line, "!{", condition, values, header_sample)
             }
-            Condition::Query(values) => {
-                self.append_values(line, "{", condition, values, |name, value| match value {
-                    Some(_) => format!("url_param({name}),url_dec"),
-                    None => format!("url_param({name})"),
-                })
-            }
+            Condition::Query(values) => values.keys().fold(line, |line, parameter| {
+                line.word(query_acl_name(&self.name, parameter))
+            }),
             Condition::Cookies(values) => {
                 self.append_values(line, "{", condition, values, |name, _| {
                     format!("req.cook({name})")
@@ -135,7 +134,7 @@ impl<'a> Matcher<'a> {
                 append_networks(line, &self.except_networks, ListMembership::Out)
             }
             Condition::ExceptPaths(paths) => {
-                let sample = if is_protected {
+                let sample = if self.is_protecting {
                     UNAMBIGUOUS_PATH
                 } else {
                     "path,concat(/)"
@@ -160,17 +159,48 @@ impl<'a> Matcher<'a> {
         values.iter().fold(line, |line, (name, value)| {
             let line = line.validate_name(&origin, name).literal(opening);
             let line = line.word(sample(name, value.as_ref()));
-            match value {
-                None => line.literal("-m found }"),
-                Some(ValueMatch::Equals(value)) => append_acl(line, "-m str --", [value]),
-                Some(ValueMatch::Pattern(Pattern::Contains(texts))) => {
-                    append_acl(line, "-i -m sub --", texts)
-                }
-                Some(ValueMatch::Pattern(Pattern::Regex(regex))) => {
-                    append_acl(line, "-m reg --", [regex])
-                }
-            }
+            append_value_match(line, value.as_ref()).literal("}")
         })
+    }
+}
+
+/// Appends the match method and the patterns for `value` to an ACL.
+fn append_value_match<'l>(line: Line<'l>, value: Option<&ValueMatch>) -> Line<'l> {
+    match value {
+        None => line.literal("-m found"),
+        // HAProxy reads an empty word as the end of the line.
+        Some(ValueMatch::Equals(value)) if value.is_empty() => line.literal("-m len -- 0"),
+        Some(ValueMatch::Equals(value)) => line.literal("-m str --").pattern(value),
+        Some(ValueMatch::Pattern(Pattern::Contains(texts))) => texts
+            .iter()
+            .fold(line.literal("-i -m sub --"), Line::pattern),
+        Some(ValueMatch::Pattern(Pattern::Regex(regex))) => {
+            line.literal("-m reg --").pattern(regex)
+        }
+    }
+}
+
+fn query_acl_name(rule_name: &str, parameter: &str) -> String {
+    format!("hafleet_{}_query_{parameter}", rule_name.replace(':', "_"))
+}
+
+/// Writes an ACL for each query parameter of a rule. A value may match with `+` as a plus sign, as in RFC 3986, or as a
+/// space, as in HTML forms.
+fn write_query_acls(lines: &mut Lines, origin: &str, rule_name: &str, values: &NamedValues) {
+    let origin = format!("{origin}.query");
+    for (parameter, value) in values {
+        super::validate_name(lines, &origin, parameter);
+        let decoders: &[&str] = match value {
+            Some(_) => &[",url_dec", ",url_dec(1)"],
+            None => &[""],
+        };
+        for decoder in decoders {
+            let line = lines
+                .line(&origin, "acl")
+                .word(query_acl_name(rule_name, parameter));
+            let line = line.word(format!("url_param({parameter}){decoder}"));
+            append_value_match(line, value.as_ref()).end();
+        }
     }
 }
 

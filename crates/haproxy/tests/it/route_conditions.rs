@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed};
-use crate::web::{curl, echo_backends, get, http_get};
+use crate::web::{curl, echo_backends, get, http_get, served_by};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
@@ -67,6 +67,49 @@ fn first_matching_route_wins_for_any_condition() {
             let actual = curl(&[curl_options, &[&url]].concat()).body;
             assert_eq!(actual, expected_body, "{curl_options:?} {path}");
         }
+    });
+}
+
+#[test]
+fn query_matches_plus_as_a_space_and_as_a_plus_sign() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let routes = "  \
+  - {query: {a: red shoes}, backend: beta}
+  - {query: {b: red+shoes}, backend: beta}
+  - {query: {c: {contains: [d s]}, d: {regex: '^d s$'}}, backend: beta}
+  access: [{query: {e: red shoes}, deny: all}]";
+        apply(&mut proxy, &spec(routes), 1).await;
+        for (expected, queries) in [
+            (
+                "beta /",
+                "a=red+shoes a=red%20shoes b=red+shoes b=red%2Bshoes c=red+shoes&d=d+s",
+            ),
+            (
+                "fallback /",
+                "a=red%2Bshoes b=red%20shoes c=red+shoes e=red%2Bshoes",
+            ),
+            ("403", "e=red+shoes e=red%20shoes"),
+        ] {
+            for query in queries.split(' ') {
+                let actual =
+                    served_by(([127, 0, 0, 1], 8080).into(), "x", &format!("/?{query}")).await;
+                assert_eq!(actual, expected, "{query}");
+            }
+        }
+    });
+}
+
+#[test]
+fn empty_value_matches_only_an_empty_value() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let routes = "  - {query: {a: ''}, headers: {X-A: ''}, backend: beta}";
+        apply(&mut proxy, &spec(routes), 1).await;
+        assert_eq!(get("x/?a=", &["X-A:"]).await.body, "beta /");
+        assert_eq!(get("x/?a=1", &["X-A:"]).await.body, "fallback /");
+        assert_eq!(get("x/?a=", &["X-A: 1"]).await.body, "fallback /");
+        assert_eq!(get("x/", &["X-A:"]).await.body, "fallback /");
     });
 }
 
