@@ -29,6 +29,17 @@ async fn assert_status(host: &str, status: &str, paths: &str) {
     }
 }
 
+/// Opens a `Proxy` whose HAProxy claims to be built without PCRE.
+pub(crate) async fn proxy_without_pcre(home: &Home) -> Proxy {
+    let binary = home.path().join("haproxy-without-pcre");
+    let script = "#!/bin/sh\n[ \"$1\" = -vv ] && exec echo 'Built without PCRE or PCRE2 support'\nexec haproxy \"$@\"\n";
+    std::fs::write(&binary, script).unwrap();
+    std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let mut settings = home.settings();
+    settings.binary = Some(binary);
+    Proxy::open(settings).await.unwrap()
+}
+
 #[test]
 fn access_rules_match_every_spelling_of_their_prefix() {
     sandboxed(async || {
@@ -137,13 +148,7 @@ fn strict_paths_rejects_dot_segments() {
 fn haproxy_without_pcre_rejects_ambiguous_paths_on_protected_hosts() {
     sandboxed(async || {
         let home = Home::new();
-        let binary = home.path().join("haproxy-without-pcre");
-        let script = "#!/bin/sh\n[ \"$1\" = -vv ] && exec echo 'Built without PCRE or PCRE2 support'\nexec haproxy \"$@\"\n";
-        std::fs::write(&binary, script).unwrap();
-        std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let mut settings = home.settings();
-        settings.binary = Some(binary);
-        let mut proxy = Proxy::open(settings).await.unwrap();
+        let mut proxy = proxy_without_pcre(&home).await;
         let rule = "access: [{host: a, path_prefix: /admin, deny: [127.0.0.1]}, {host: a, path_prefix: /%23b, deny: [127.0.0.1]}]";
         apply(&mut proxy, &spec(rule), 1).await;
         assert!(!home.config().contains("(?"), "a lookahead needs PCRE");

@@ -42,6 +42,7 @@ mod lookup_equivalence;
 mod maintenance;
 mod new_servers;
 mod policies;
+mod protecting_rules;
 mod real_world;
 mod reloading;
 mod removals;
