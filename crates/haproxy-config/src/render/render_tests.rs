@@ -119,7 +119,7 @@ frontend web
     http-after-response set-var-fmt(txn.hafleet_capture) '[%[var(txn.hafleet_capture)],"%[date(0,us)]","%[src]","%[status]","%[fe_name]","%[be_name]","%[srv_name]","%[res.hdr_val(content-length)]","%[res.hdr_val(grpc-status)]"]' if { var(txn.hafleet_capture) -m found }
     http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)
     use_backend %[var(txn.hafleet_backend)] if { path,concat(/?),set-var(txn.hafleet_path) -m found } { 'req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.),set-var(txn.hafleet_host)' -m found } { "var(txn.hafleet_host),map_str('${HAFLEET_MAPS}/web.hosts.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
-    use_backend %[var(txn.hafleet_backend)] if { "var(txn.hafleet_host),map_end('${HAFLEET_MAPS}/web.wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
+    use_backend %[var(txn.hafleet_backend)] if { "str(.),map_beg('${HAFLEET_MAPS}/web.wildcards.map')" -m found } { "var(txn.hafleet_host),field(-1,.,10),regsub('^[^.]*([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?','\\9\\8\\7\\6\\5\\4\\3\\2\\1.'),map_beg('${HAFLEET_MAPS}/web.wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } !{ "var(txn.hafleet_host),map_end('${HAFLEET_MAPS}/web.long-wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m len 0 } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     use_backend %[var(txn.hafleet_backend)] if { "var(txn.hafleet_path),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     default_backend app
 
@@ -174,8 +174,9 @@ fn renders_a_full_spec() {
             "web.paths.map",
             "*.example.com/ app\napi.example.com/v1/ app\n",
         ),
-        ("web.wildcards.map", ".example.com *.example.com\n"),
         ("web.hosts.map", "api.example.com api.example.com\n"),
+        ("web.long-wildcards.map", ""),
+        ("web.wildcards.map", ".com.example. *.example.com\n. *\n"),
         ("hafleet.maintenance-networks.map", ""),
         ("hafleet.maintenance.map", ""),
     ];

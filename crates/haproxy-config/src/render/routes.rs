@@ -14,6 +14,10 @@
 //!
 //! These copies can multiply entries. Beyond [`MAX_ENTRIES`], each route is rendered as a `use_backend` line instead.
 //!
+//! HAProxy finds a prefix in a tree, but a suffix only by scanning a list. Wildcards are therefore stored with their
+//! labels reversed: the key of `*.example.com` is `.com.example.`. A regex can reverse only [`MAX_REVERSED_LABELS`]
+//! labels, so longer wildcards are in a list. The number of labels in a request's host is unlimited.
+//!
 //! An exact path is a prefix that only one path has: its key ends in [`EXACT_END`], as does the text that is looked up.
 //! The map's values are [targets](super::route_actions), such as `api` or `api/4`.
 
@@ -30,6 +34,12 @@ const MAX_ENTRIES: usize = 100_000;
 
 /// The text that follows the path in a lookup. No path contains `?`.
 const EXACT_END: &str = "/?";
+
+/// The most labels that a key of the wildcard map can have. HAProxy's `regsub` has nine back-references.
+pub(super) const MAX_REVERSED_LABELS: usize = 9;
+
+/// The key of the wildcard map that every host matches. It exists only if there are wildcards, and its group is empty.
+pub(super) const ROOT_DOMAIN: &str = ".";
 
 /// A generated HAProxy map file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +126,8 @@ struct Rule {
     target: String,
 }
 
-/// Compiles `routes` into the path, wildcard and host maps of `frontend`. Returns `None` if the maps are too large.
+/// Compiles `routes` into the maps of `frontend`, in the order in which they get new entries: paths, and then groups from
+/// the most to the least specific. Returns `None` if the maps are too large.
 ///
 /// `routes` is a *run*: consecutive routes that match only on host and path. A route with any other condition ends the
 /// run, so a frontend can have several runs. `run_index` makes the names of their maps unique.
@@ -124,7 +135,7 @@ pub(super) fn build_maps(
     frontend: &str,
     run_index: usize,
     routes: &[Route],
-) -> Option<[RenderedMap; 3]> {
+) -> Option<[RenderedMap; 4]> {
     let tables = compile(frontend, routes, MAX_ENTRIES)?;
     let build_map = |kind: &str, entries, is_ordered| RenderedMap {
         name: match run_index {
@@ -135,23 +146,25 @@ pub(super) fn build_maps(
         is_ordered,
     };
     Some([
-        // The last argument is `is_ordered`: only wildcards depend on the order of their entries.
+        // The last argument is `is_ordered`: only long wildcards depend on the order of their entries.
         build_map("paths", tables.paths, false),
-        build_map("wildcards", tables.wildcards, true),
         build_map("hosts", tables.hosts, false),
+        build_map("long-wildcards", tables.long_wildcards, true),
+        build_map("wildcards", tables.wildcards, false),
     ])
 }
 
-/// The tables of all groups, as the `(key, value)` entries of three maps. `paths` maps a group and a path prefix to a
-/// backend. `hosts` and `wildcards` map a host name or its suffix to a group.
+/// The tables of all groups, as the `(key, value)` entries of four maps. `paths` maps a group and a path prefix to a
+/// backend. `hosts`, `wildcards` and `long_wildcards` map a host name, its reversed suffix and its suffix to a group.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
     wildcards: Vec<(String, String)>,
+    long_wildcards: Vec<(String, String)>,
     paths: Vec<(String, String)>,
 }
 
-/// Builds the entries of the three maps. Returns `None` if the path map would exceed `max_entries`.
+/// Builds the entries of the maps. Returns `None` if the path map would exceed `max_entries`.
 fn compile(frontend: &str, routes: &[Route], max_entries: usize) -> Option<Tables> {
     let rules: Vec<_> = routes
         .iter()
@@ -164,25 +177,29 @@ fn compile(frontend: &str, routes: &[Route], max_entries: usize) -> Option<Table
         })
         .collect();
     let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    let mut suffixes = BTreeSet::new();
-    // The indexes of the general rules, which are those for a wildcard or for any host.
-    let mut general_rules = Vec::new();
+    let mut rules_by_suffix: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut any_host_rules = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
             Some(HostPattern::Suffix(suffix)) => {
-                suffixes.insert(suffix.as_str());
-                general_rules.push(index);
+                rules_by_suffix.entry(suffix).or_default().push(index);
             }
-            None => general_rules.push(index),
+            None => any_host_rules.push(index),
         }
     }
+    // The general rules are those for a wildcard or for any host.
     let general_rules_matching = |host_or_suffix: &str| -> Vec<usize> {
-        let is_match = |index: &usize| match &rules[*index].host {
-            Some(HostPattern::Suffix(suffix)) => host_or_suffix.ends_with(suffix.as_str()),
-            _ => true,
-        };
-        general_rules.iter().copied().filter(is_match).collect()
+        let dots = host_or_suffix.match_indices('.');
+        let wildcard_rules =
+            dots.filter_map(|(dot, _)| rules_by_suffix.get(&host_or_suffix[dot..]));
+        let mut indexes: Vec<_> = wildcard_rules
+            .flatten()
+            .chain(&any_host_rules)
+            .copied()
+            .collect();
+        indexes.sort_unstable();
+        indexes
     };
     let mut tables = Tables::default();
 
@@ -210,7 +227,7 @@ fn compile(frontend: &str, routes: &[Route], max_entries: usize) -> Option<Table
     }
 
     // The group of each wildcard.
-    for suffix in &suffixes {
+    for suffix in rules_by_suffix.keys() {
         let applicable_rules = general_rules_matching(suffix);
         let group = format!("*{suffix}");
         append_group_table(
@@ -221,22 +238,35 @@ fn compile(frontend: &str, routes: &[Route], max_entries: usize) -> Option<Table
             &group,
             &mut tables.paths,
         );
-        tables.wildcards.push(((*suffix).to_owned(), group));
+        match suffix.matches('.').count() {
+            ..=MAX_REVERSED_LABELS => tables.wildcards.push((reverse_labels(suffix), group)),
+            _ => tables.long_wildcards.push(((*suffix).to_owned(), group)),
+        }
         if tables.paths.len() > max_entries {
             return None;
         }
     }
 
+    if !rules_by_suffix.is_empty() {
+        tables
+            .wildcards
+            .push((ROOT_DOMAIN.to_owned(), "*".to_owned()));
+    }
+
     // The "any host" group. Its name is empty, so its keys consist of the prefix alone.
-    let mut any_host_rules = general_rules;
-    any_host_rules.retain(|index| rules[*index].host.is_none());
     append_group_table(&rules, &any_host_rules, |_| true, "", &mut tables.paths);
 
     tables.paths.sort_unstable();
-    // The longest suffix must match first.
+    // The longest suffix must match first in the list, and be added first to the tree of a running HAProxy.
     let longest_first = |(suffix, _): &(String, String)| (Reverse(suffix.len()), suffix.clone());
     tables.wildcards.sort_by_key(longest_first);
+    tables.long_wildcards.sort_by_key(longest_first);
     (tables.paths.len() <= max_entries).then_some(tables)
+}
+
+/// Returns `.com.example.` for the suffix `.example.com`.
+fn reverse_labels(suffix: &str) -> String {
+    suffix.rsplit('.').flat_map(|label| [".", label]).collect()
 }
 
 /// Appends the table of `group` to `entries`.

@@ -38,10 +38,16 @@ fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
             .map(|(_, backend)| backend.clone())
     };
     let exact = tables.hosts.iter().find(|(name, _)| name == host);
-    let wildcard = tables
-        .wildcards
-        .iter()
-        .find(|(suffix, _)| host.ends_with(suffix));
+    let reversed = reverse_labels(&host[host.find('.').unwrap_or(host.len())..]);
+    let mut long_wildcards = tables.long_wildcards.iter();
+    let wildcard = long_wildcards
+        .find(|(suffix, _)| host.ends_with(suffix))
+        .or_else(|| {
+            tables
+                .wildcards
+                .iter()
+                .find(|(key, _)| reversed.starts_with(key))
+        });
     exact
         .and_then(|(_, group)| longest_prefix_match(group))
         .or_else(|| wildcard.and_then(|(_, group)| longest_prefix_match(group)))
@@ -68,7 +74,7 @@ fn simple_routes_compile_to_one_entry_each() {
         ["*.b.org/ wild", "/x/ x", "a.com/ a", "a.com/api/ api"]
     );
     assert_eq!(lines(&tables.hosts), ["a.com a.com"]);
-    assert_eq!(lines(&tables.wildcards), [".b.org *.b.org"]);
+    assert_eq!(lines(&tables.wildcards), [".org.b. *.b.org", ". *"]);
 }
 
 #[test]
@@ -103,7 +109,14 @@ fn map_value_includes_the_strip_length() {
 
 fn any_route() -> impl Strategy<Value = Route> {
     let host = prop::option::of(prop::sample::select(vec![
-        "a.b.c", "b.c", "x.b.c", "A.c", "*.b.c", "*.c", "*.x.b.c",
+        "a.b.c",
+        "b.c",
+        "x.b.c",
+        "A.c",
+        "*.b.c",
+        "*.c",
+        "*.x.b.c",
+        "*.1.2.3.4.5.6.7.x.b.c",
     ]));
     let path = prop::option::of(prop::sample::select(vec![
         "/", "/p", "/p/", "/p/q", "/p/q/r", "/pq", "/z",
@@ -134,7 +147,7 @@ proptest! {
     #[test]
     fn map_lookup_equals_first_match(routes in prop::collection::vec(any_route(), 0..9)) {
         let tables = compile("web", &routes, 1000).unwrap();
-        for host in ["a.b.c", "b.c", "x.b.c", "y.x.b.c", "a.c", "q.c", "other", ""] {
+        for host in ["a.b.c", "b.c", "x.b.c", "y.x.b.c", "0.1.2.3.4.5.6.7.x.b.c", "a.c", "q.c", "other", ""] {
             for path in ["/", "/p", "/p/", "/p/q", "/p/q/r/s", "/pq", "/z/p", "/n"] {
                 let (expected, actual) = (first_match(&routes, host, path), map_lookup(&tables, host, path));
                 prop_assert_eq!(&actual, &expected, "{} {} {:?}", host, path, tables);

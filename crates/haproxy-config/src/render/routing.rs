@@ -16,7 +16,7 @@ use super::condition::{self, HostPattern, Matcher, append_host_capture, normaliz
 use super::frontend::FrontendContext;
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
-use super::routes::{self, RenderedMap};
+use super::routes::{self, MAX_REVERSED_LABELS, ROOT_DOMAIN, RenderedMap};
 use super::split::Split;
 use super::{route_actions, validate_name};
 
@@ -116,7 +116,7 @@ impl<'a> RouteRun<'a> {
     fn write_as_lookups(
         self,
         lines: &mut Lines,
-        maps: &[RenderedMap; 3],
+        maps: &[RenderedMap; 4],
         structured_backends: &BTreeSet<&str>,
     ) {
         self.write_name_checks(lines, structured_backends);
@@ -309,16 +309,17 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 /// | `txn.hafleet_host`: the request's host | `shop.example.com` |
 /// | `txn.hafleet_route`: the group's name, followed by the path | `shop.example.com/api/users/?` |
 /// | `txn.hafleet_backend`: the map value for the longest prefix of `txn.hafleet_route` | `api` |
-fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], has_tags: bool) {
-    let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
+fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], has_tags: bool) {
+    let [paths, hosts, long_wildcards, wildcards] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();
     let end_with_path_lookup = |line: Line<'_>| {
-        end_lookup(line.literal("-m found } {").map_lookup(
+        end_lookup(line.literal("{").map_lookup(
             "var(txn.hafleet_route),map_beg(",
             &paths,
             "),set-var(txn.hafleet_backend)",
         ));
     };
+    let set_route = "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)";
     let use_backend = match has_tags {
         false => "use_backend %[var(txn.hafleet_backend)] if",
         true => "use_backend %[var(txn.hafleet_backend),word(1,/)] if",
@@ -331,17 +332,25 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], has
     let line = append_host_capture(line).literal("{").map_lookup(
         "var(txn.hafleet_host),map_str(",
         &hosts,
-        "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)",
+        set_route,
     );
-    end_with_path_lookup(line);
+    end_with_path_lookup(line.literal("-m found }"));
 
-    // The group of the longest matching wildcard.
-    let line = lines.line(path, use_backend).literal("{").map_lookup(
-        "var(txn.hafleet_host),map_end(",
+    // The group of the longest matching wildcard. The first condition skips the regex if there are no wildcards.
+    let line = lines.line(path, use_backend).literal("{");
+    let line = line.map_lookup(&format!("str({ROOT_DOMAIN}),map_beg("), &wildcards, ")");
+    let line = line.literal("-m found } {").map_lookup(
+        &format!("{},map_beg(", reversed_domain_sample()),
         &wildcards,
-        "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)",
+        set_route,
     );
-    end_with_path_lookup(line);
+    // A long wildcard that matches replaces that group. This condition is true in either case.
+    let line = line.literal("-m found } !{").map_lookup(
+        "var(txn.hafleet_host),map_end(",
+        &long_wildcards,
+        set_route,
+    );
+    end_with_path_lookup(line.literal("-m len 0 }"));
 
     // The "any host" group, whose keys consist of the path alone.
     let line = lines.line(path, use_backend).literal("{").map_lookup(
@@ -350,4 +359,14 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], has
         "),set-var(txn.hafleet_backend)",
     );
     end_lookup(line);
+}
+
+/// Returns the sample for the host's parent domain, with its last [`MAX_REVERSED_LABELS`] labels in reverse order. For
+/// `a.shop.example.com`, that is `.com.example.shop.`. The sample must be written in double quotes.
+fn reversed_domain_sample() -> String {
+    let fields = MAX_REVERSED_LABELS + 1;
+    let groups = "([.][^.]*)?".repeat(MAX_REVERSED_LABELS);
+    let references = (1..fields).rev().map(|group| format!(r"\\{group}"));
+    let references = references.collect::<Vec<_>>().concat();
+    format!("var(txn.hafleet_host),field(-1,.,{fields}),regsub('^[^.]*{groups}','{references}.')")
 }

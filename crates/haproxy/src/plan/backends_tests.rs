@@ -57,6 +57,34 @@ fn backend_is_added_before_and_removed_after_its_route() {
 }
 
 #[test]
+fn wildcard_never_gets_the_requests_of_a_more_specific_host_during_a_change() {
+    let routes =
+        "{host: x.n.com, backend: a}, {host: '*.n.com', backend: a}, {host: '*.com', backend: a}, ";
+    let (without, with) = (rendered(&[BACKEND_A], ""), rendered(&[BACKEND_A], routes));
+    let map_ids = with.maps().iter().zip(1_u32..);
+    let map_ids = map_ids
+        .map(|(map, id)| (map.name.clone(), id.into()))
+        .collect();
+    let group_keys = |previous: &RenderedConfig, desired: &RenderedConfig| -> Vec<String> {
+        let plan =
+            plan_incrementally(previous, desired, &AppliedConfig::new(previous), &map_ids).unwrap();
+        let keys = plan.steps.iter().filter_map(|step| match step {
+            Step::AddEntry { key, .. } | Step::RemoveEntry { key, .. } => Some(key.clone()),
+            _ => None,
+        });
+        keys.filter(|key| !key.contains('/')).collect()
+    };
+    assert_eq!(
+        group_keys(&without, &with),
+        ["x.n.com", ".com.n.", ".com.", "."]
+    );
+    assert_eq!(
+        group_keys(&with, &without),
+        [".", ".com.", ".com.n.", "x.n.com"]
+    );
+}
+
+#[test]
 fn reload_reason_includes_a_hint() {
     let applied = AppliedConfig::new(&rendered(&[BACKEND_A], ""));
     let reason_for = |backends: &[&str], version| {

@@ -93,9 +93,15 @@ fn compare_entries(
             }),
         }
     }
-    // The keys that remain in `loaded_values` are no longer desired.
-    removals.extend(loaded_values.into_keys().map(|key| Step::RemoveEntry {
-        map: map_ref(map, loaded),
-        key: key.to_owned(),
-    }));
+    // The keys that remain in `loaded_values` are no longer desired. The caller reverses `removals`, so a prefix is
+    // removed before the longer keys that start with it, and never gets their requests.
+    removals.extend(
+        loaded_values
+            .into_keys()
+            .rev()
+            .map(|key| Step::RemoveEntry {
+                map: map_ref(map, loaded),
+                key: key.to_owned(),
+            }),
+    );
 }

@@ -55,7 +55,7 @@ impl MapRef {
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
-            "paths" | "wildcards" | "hosts" => ROUTES,
+            "paths" | "hosts" | "wildcards" | "long-wildcards" => ROUTES,
             "fail-open" => "fail-open servers",
             "numbers" => "traffic splits and rate limits",
             _ => NETWORKS,

@@ -79,6 +79,62 @@ fn first_matching_route_wins() {
 }
 
 #[test]
+fn wildcards_match_at_any_depth_and_change_without_a_reload() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let backends = spawn_backends(&["ten", "nine", "api", "two", "one", "fallback"]).await;
+        let spec = |routes: &str| {
+            format!(
+                "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: fallback, \
+                 routes: [{routes} {{host: other, backend: one}}]}}]\n{backends}"
+            )
+        };
+        // Nine labels are the most that the tree of wildcards holds.
+        let nine = "9.8.7.6.5.4.3.a.test";
+        let long = format!("{{host: '*.10.{nine}', backend: ten}},");
+        let all = format!(
+            "{long} {{host: '*.{nine}', backend: nine}}, {{host: '*.test', path_prefix: /api, backend: api}}, \
+             {{host: '*.a.test', backend: two}}, {{host: '*.test', backend: one}},"
+        );
+        let first = apply(&mut proxy, &spec(""), 1).await;
+        for (sequence, routes) in (2..).zip([all.as_str(), long.as_str(), "", all.as_str()]) {
+            let applied = apply(&mut proxy, &spec(routes), sequence).await;
+            assert_eq!(
+                (applied.change, applied.pid),
+                (ApplyMethod::Runtime, first.pid),
+                "{applied:?}"
+            );
+            for (domain, path, backend) in [
+                (format!("10.{nine}"), "/api", "ten"),
+                (format!("x10.{nine}"), "/", "nine"),
+                (nine.to_owned(), "/api", "nine"),
+                (format!("x{nine}"), "/", "two"),
+                ("A.test.:80".to_owned(), "/", "two"),
+                ("a.test".to_owned(), "/api/x", "api"),
+                ("ab.test".to_owned(), "/", "one"),
+                ("test.a".to_owned(), "/", "fallback"),
+            ] {
+                let has_route = routes.contains(&format!("backend: {backend}"));
+                let expected = if has_route { backend } else { "fallback" };
+                for depth in [1, 2, 8, 9, 10, 120, 3_000] {
+                    let host = format!("{}{domain}", "x.".repeat(depth));
+                    assert_eq!(
+                        served_by(web(), &host, path).await,
+                        expected,
+                        "{depth} labels before {domain}{path}"
+                    );
+                }
+            }
+        }
+        // A wildcard does not match its own domain.
+        assert_eq!(served_by(web(), &format!("10.{nine}"), "/").await, "nine");
+        assert_eq!(served_by(web(), nine, "/").await, "two");
+        assert_eq!(served_by(web(), "a.test", "/").await, "one");
+        assert_eq!(served_by(web(), "test", "/").await, "fallback");
+    });
+}
+
+#[test]
 fn redirects_have_configured_status_and_location() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
