@@ -16,6 +16,7 @@ const SERVER_CONFIG: &str = "global\n nbthread 1\n maxconn 200\nfrontend app\n m
 
 /// The port on which the spec must listen.
 pub(crate) const PROXY_PORT: u16 = 8080;
+const HOST: &str = "bench.test";
 const PROFILED_PORT: u16 = 8081;
 const PROFILED_REQUESTS: u32 = 2_000;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +44,15 @@ pub(crate) fn spawn(fleet: &Fleet, command: &mut Command) -> ChildGuard {
 /// Returns the CPU instructions that HAProxy executes per request. Runs `program` under callgrind, with a copy
 /// of the node's configuration. Only `process_runnable_tasks` is profiled, so HAProxy's startup is not counted.
 pub(crate) fn instructions_per_request(fleet: &Fleet, program: &Path) -> f64 {
+    instructions_for_hosts(fleet, program, |_| HOST.to_owned())
+}
+
+/// Like [`instructions_per_request`], but `host` returns the host for each request's number.
+pub(crate) fn instructions_for_hosts(
+    fleet: &Fleet,
+    program: &Path,
+    host: fn(u32) -> String,
+) -> f64 {
     let path = fleet
         .node(1)
         .settings()
@@ -68,7 +78,7 @@ pub(crate) fn instructions_per_request(fleet: &Fleet, program: &Path) -> f64 {
     let mut haproxy = spawn(fleet, &mut command);
     fleet.node(1).namespace().run(|| {
         let mut stream = connect(PROFILED_PORT);
-        (0..PROFILED_REQUESTS).for_each(|_| exchange(&mut stream, 1));
+        (0..PROFILED_REQUESTS).for_each(|number| exchange_with_host(&mut stream, &host(number), 1));
     });
 
     // SIGUSR1 stops HAProxy gracefully. callgrind writes the profile when the process exits.
@@ -93,10 +103,14 @@ pub(crate) fn connect(port: u16) -> TcpStream {
 
 /// Sends `count` pipelined requests, then reads all responses.
 pub(crate) fn exchange(stream: &mut TcpStream, count: usize) {
+    exchange_with_host(stream, HOST, count);
+}
+
+fn exchange_with_host(stream: &mut TcpStream, host: &str, count: usize) {
     const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
-    let requests = b"GET / HTTP/1.1\r\nHost: bench.test\r\n\r\n".repeat(count);
+    let requests = format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n").repeat(count);
     stream
-        .write_all(&requests)
+        .write_all(requests.as_bytes())
         .expect("HAProxy accepts requests");
     let mut responses = vec![0; RESPONSE.len() * count];
     stream.read_exact(&mut responses).expect("HAProxy responds");

@@ -165,7 +165,7 @@ impl Group {
             Self::Dashboard => dashboard::measure(scale),
             Self::Rollout => rollout::measure(scale, &arguments.part, arguments.resilient),
             Self::Acme => acme::measure(scale),
-            Self::Reach => reach::measure(scale),
+            Self::Reach => reach::measure(scale, &arguments.part),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
                 results.extend(addresses::serving::measure(

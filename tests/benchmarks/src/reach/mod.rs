@@ -6,12 +6,16 @@ mod limits;
 mod route_cost;
 mod routes;
 
-use crate::measurement::{Measurement, log_results};
+use crate::measurement::{Measurement, Part, measure_parts};
 
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
-    let mut results = log_results(blocks::measure(&scale));
-    results.extend(log_results(limits::measure()));
-    results.extend(log_results(routes::measure(&scale)));
-    results.extend(log_results(vec![route_cost::measure()]));
-    results
+/// Runs the benchmarks whose names contain `filter`.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
+    let parts: [Part<'_>; 5] = [
+        ("blocks", &|| blocks::measure(&scale)),
+        ("limits", &limits::measure),
+        ("routing tests", &|| routes::measure(&scale)),
+        ("exact paths", &|| vec![route_cost::exact_paths()]),
+        ("wildcards", &|| vec![route_cost::wildcards()]),
+    ];
+    measure_parts(&parts, filter)
 }
