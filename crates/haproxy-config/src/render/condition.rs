@@ -84,6 +84,32 @@ impl<'a> Matcher<'a> {
         })
     }
 
+    /// Returns whether a CORS preflight can fail the conditions although the request that it announces meets them.
+    pub(super) fn can_miss_preflight(&self) -> bool {
+        let mut conditions = self.conditions.iter();
+        conditions.any(|condition| {
+            matches!(
+                condition,
+                Condition::Methods(_) | Condition::Headers(_) | Condition::Cookies(_)
+            )
+        })
+    }
+
+    /// Like [`Self::append`], for the request that a preflight announces. Its headers and cookies are assumed to match.
+    pub(super) fn append_announced<'l>(&self, line: Line<'l>) -> Line<'l> {
+        self.conditions
+            .iter()
+            .fold(line, |line, condition| match condition {
+                Condition::Methods(methods) => append_acl(
+                    line,
+                    "{ req.hdr(access-control-request-method) -m str --",
+                    methods,
+                ),
+                Condition::Headers(_) | Condition::Cookies(_) => line,
+                _ => self.append_condition(line, condition),
+            })
+    }
+
     fn append_condition<'l>(&self, line: Line<'l>, condition: Condition<'_>) -> Line<'l> {
         if self.is_protecting {
             if let Some(acl) = paths::acl_name(&self.name, condition) {

@@ -20,13 +20,15 @@ use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
 use super::rate_limits::Limit;
+use super::route_cors::{BackendCors, RouteCors};
+use super::routing::Routes;
 use super::scope::Scope;
 use super::spec_files::FilePurpose;
 use super::sticky_counters::Allocation;
 use super::{
     AddressFamilies, CaptureLevel, RegexEngine, access, capture, client_certificates,
     connection_limit, early_rules, forwarded, global_defaults, headers, http3, paths, rate_limits,
-    redirect, request_log, routing, validate_name,
+    redirect, request_log, validate_name,
 };
 use crate::certificates::InstalledCertificates;
 
@@ -60,6 +62,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) vips: &'a BTreeSet<IpAddr>,
     /// The names of the backends in the spec's `backends` list, as opposed to those defined in `raw` text.
     pub(super) backends: &'a BTreeSet<&'a str>,
+    pub(super) backend_cors: &'a BackendCors<'a>,
 }
 
 /// Writes the section for `frontend` and the sections that its rules refer to. Adds generated files to `aux_files`.
@@ -130,9 +133,21 @@ pub(super) fn write_frontend(
     if context.has_teams || restricts_a_host(frontend, context) {
         write_ambiguous_host_rules(lines, path);
     }
-    write_request_rules(lines, path, frontend, context, &mut maps);
+    let routes = Routes::new(lines, path, frontend, context.backends, &mut maps);
+    let route_cors = RouteCors::new(path, frontend, context.backend_cors, &mut maps);
+    write_request_rules(
+        lines,
+        path,
+        frontend,
+        context,
+        (&routes, route_cors.as_ref()),
+        &mut maps,
+    );
     capture::write_response_rules(lines, path, context.capture);
-    routing::write_routes(lines, path, frontend, context, &mut maps, aux_files);
+    if let Some(route_cors) = &route_cors {
+        route_cors.write_preflight_route(lines);
+    }
+    routes.write(lines, &mut maps, aux_files);
     if let Some(name) = &frontend.default_backend {
         let origin = format!("{path}.default_backend");
         validate_name(lines, &origin, name);
@@ -198,6 +213,7 @@ fn write_request_rules(
     path: &str,
     frontend: &Frontend,
     context: FrontendContext<'_>,
+    (routes, route_cors): (&Routes<'_>, Option<&RouteCors<'_>>),
     maps: &mut ProxyMaps<'_>,
 ) {
     let redirects_by_host = frontend
@@ -244,10 +260,17 @@ fn write_request_rules(
         String::new(),
     );
     let policies: Vec<_> = [own].into_iter().chain(hosts).collect();
+    // A route's policy is the innermost: a request meets it last, and a response first.
+    if let Some(route_cors) = route_cors {
+        route_cors.write_response_rules(lines);
+    }
     for (path, policy, scope, level) in policies.iter().rev() {
         if let Some(cors) = policy.cors {
             headers::write_cors(lines, path, cors, scope, level);
         }
+    }
+    if let Some(route_cors) = route_cors {
+        route_cors.write_lookup(lines, routes);
     }
     rate_limits::write_rules(lines, path, limits, maps);
     write_redirects(lines, path, frontend, context, maps);

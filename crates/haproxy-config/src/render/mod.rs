@@ -44,6 +44,7 @@ mod rendered;
 mod request_log;
 mod resilience;
 mod route_actions;
+mod route_cors;
 mod routes;
 mod routing;
 mod scope;
@@ -550,6 +551,10 @@ fn write_frontends(
         .iter()
         .map(|backend| backend.name.as_str())
         .collect();
+    let backends = spec.backends.iter();
+    let backend_cors = backends
+        .filter_map(|backend| Some((backend.name.as_str(), backend.cors.as_deref()?)))
+        .collect();
     let tls_port = tls_port(spec);
     let disables_resumption = client_certificates::must_disable_resumption(spec);
     let vips = spec.virtual_routers().map(|(address, _)| address).collect();
@@ -577,6 +582,7 @@ fn write_frontends(
             has_teams: spec.teams.iter().any(|team| team.frontend == frontend.name),
             vips: &vips,
             backends: &backend_names,
+            backend_cors: &backend_cors,
         };
         frontend::write_frontend(lines, &path, frontend, context, aux_files);
     }

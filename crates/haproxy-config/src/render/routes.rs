@@ -111,7 +111,8 @@ fn path_key(route: &Route) -> String {
     }
 }
 
-fn target(frontend: &str, route: &Route) -> String {
+/// Returns the [target](route_actions) of `route`, with the first backend of a `split`.
+pub(super) fn target(frontend: &str, route: &Route) -> String {
     let backend = route.destinations(frontend).next().unwrap_or_default();
     route_actions::target(&backend, route_actions::tag(frontend, route).as_deref())
 }

@@ -8,67 +8,193 @@
 //! location of a spec field, such as `frontends[0].routes`, for error messages.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use hafleet_model::spec::{Frontend, Mode, Route, ShareBy};
 
 use super::aux_files::AuxFiles;
-use super::condition::{self, HostPattern, Matcher, append_host_capture, normalize_host};
-use super::frontend::FrontendContext;
+use super::condition::{
+    self, HOST_SAMPLE, HostPattern, Matcher, append_host_capture, normalize_host,
+};
+use super::headers::IS_PREFLIGHT;
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
 use super::routes::{self, MAX_REVERSED_LABELS, ROOT_DOMAIN, RenderedMap};
 use super::split::Split;
 use super::{route_actions, validate_name};
 
-pub(super) fn write_routes(
-    lines: &mut Lines,
-    path: &str,
-    frontend: &Frontend,
-    context: FrontendContext<'_>,
-    frontend_maps: &mut ProxyMaps<'_>,
-    aux_files: &mut AuxFiles,
-) {
-    let path = format!("{path}.routes");
-    validate_routes(lines, &path, frontend, context.backends);
+/// The routes of one frontend.
+pub(super) struct Routes<'a> {
+    path: String,
+    frontend: &'a Frontend,
+    /// The backends listed under `backends`, as opposed to `raw` text.
+    structured_backends: &'a BTreeSet<&'a str>,
+    /// The indexes of each run's routes, and how the run selects one of them.
+    runs: Vec<(Range<usize>, Selector<'a>)>,
+}
 
-    let sni_fetches = SniFetches::for_frontend(frontend);
-    sni_fetches.write_hello_wait(lines, &path, frontend);
-    let (mut first_index, mut map_run_count) = (0, 0);
-    for routes in frontend
-        .routes
-        .chunk_by(|a, b| a.matches_only_host_and_path() == b.matches_only_host_and_path())
-    {
-        let run = RouteRun {
-            path: &path,
-            frontend,
-            first: first_index,
-            routes,
-        };
-        first_index += routes.len();
-        let can_use_maps =
-            routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
-        if routes
-            .iter()
-            .any(|route| !route.split.is_empty() || route.share_by == ShareBy::Cookie)
+enum Selector<'a> {
+    Lookups(Box<[RenderedMap; 4]>),
+    /// The conditions of each route.
+    Rules(Vec<Matcher<'a>>),
+}
+
+impl<'a> Routes<'a> {
+    /// Validates and compiles the routes of the frontend at `path`.
+    pub(super) fn new(
+        lines: &mut Lines,
+        path: &str,
+        frontend: &'a Frontend,
+        structured_backends: &'a BTreeSet<&'a str>,
+        frontend_maps: &mut ProxyMaps<'_>,
+    ) -> Self {
+        let path = format!("{path}.routes");
+        validate_routes(lines, &path, frontend, structured_backends);
+        let (mut runs, mut end, mut map_run_count) = (Vec::new(), 0, 0);
+        for routes in frontend
+            .routes
+            .chunk_by(|a, b| a.matches_only_host_and_path() == b.matches_only_host_and_path())
         {
-            run.write_name_checks(lines, context.backends);
-        }
-        let maps = match can_use_maps {
-            true => routes::build_maps(&frontend.name, map_run_count, routes),
-            false => None,
-        };
-        match maps {
-            Some(maps) => {
+            let indexes = end..end + routes.len();
+            end = indexes.end;
+            let can_use_maps =
+                routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
+            let maps =
+                can_use_maps.then(|| routes::build_maps(&frontend.name, map_run_count, routes));
+            let selector = if let Some(maps) = maps.flatten() {
                 map_run_count += 1;
-                run.write_as_lookups(lines, &maps, context.backends);
-                aux_files.maps.extend(maps);
-            }
-            None => run.write_as_rules(lines, &sni_fetches, frontend_maps),
+                Selector::Lookups(Box::new(maps))
+            } else {
+                let matchers = indexes.clone().zip(routes).map(|(index, route)| {
+                    let (origin, name) = (format!("{path}[{index}]"), format!("route:{index}"));
+                    Matcher::new(lines, &origin, &name, route.conditions(), frontend_maps)
+                });
+                Selector::Rules(matchers.collect())
+            };
+            runs.push((indexes, selector));
         }
+        Self {
+            path,
+            frontend,
+            structured_backends,
+            runs,
+        }
+    }
+
+    fn runs(&self) -> impl Iterator<Item = (RouteRun<'_>, &Selector<'a>)> {
+        self.runs.iter().map(|(indexes, selector)| {
+            let run = RouteRun {
+                path: &self.path,
+                frontend: self.frontend,
+                first: indexes.start,
+                routes: &self.frontend.routes[indexes.clone()],
+            };
+            (run, selector)
+        })
+    }
+
+    /// Writes the `use_backend` rules.
+    pub(super) fn write(
+        self,
+        lines: &mut Lines,
+        frontend_maps: &mut ProxyMaps<'_>,
+        aux_files: &mut AuxFiles,
+    ) {
+        let sni_fetches = SniFetches::for_frontend(self.frontend);
+        sni_fetches.write_hello_wait(lines, &self.path, self.frontend);
+        for (run, selector) in self.runs() {
+            let mut routes = run.routes.iter();
+            if routes.any(|route| !route.split.is_empty() || route.share_by == ShareBy::Cookie) {
+                run.write_name_checks(lines, self.structured_backends);
+            }
+            match selector {
+                Selector::Lookups(maps) => {
+                    run.write_as_lookups(lines, maps, self.structured_backends);
+                }
+                Selector::Rules(matchers) => {
+                    run.write_as_rules(lines, matchers, &sni_fetches, frontend_maps);
+                }
+            }
+        }
+        for (_, selector) in self.runs {
+            if let Selector::Lookups(maps) = selector {
+                aux_files.maps.extend(*maps);
+            }
+        }
+    }
+
+    /// Writes `http-request` rules that store a request's future [target](route_actions) in `txn.hafleet_predicted`, if the
+    /// request meets `condition`. A route with a `share` is assumed to skip the request.
+    ///
+    /// A CORS preflight also takes the route of the request that it announces. If that depends on headers or cookies,
+    /// which a preflight lacks, it takes the route only if that route `has_cors`.
+    pub(super) fn write_predictions(
+        &self,
+        lines: &mut Lines,
+        condition: &'static str,
+        has_cors: impl Fn(&Route) -> bool,
+    ) {
+        const PREDICT: &str = "http-request set-var(txn.hafleet_predicted)";
+        let path = &self.path;
+        lines
+            .line(
+                path,
+                "acl hafleet_unpredicted var(txn.hafleet_predicted) -m str ?",
+            )
+            .end();
+        lines
+            .line(path, PREDICT)
+            .literal("str(?) if")
+            .literal(condition)
+            .end();
+        let line = lines
+            .line(path, "http-request set-var(txn.hafleet_host)")
+            .word(HOST_SAMPLE);
+        line.literal("if hafleet_unpredicted").end();
+        for (run, selector) in self.runs() {
+            let matchers = match selector {
+                Selector::Rules(matchers) => matchers,
+                Selector::Lookups(maps) => {
+                    let rule = "http-request set-var(txn.hafleet_predicted) var(txn.hafleet_backend) if hafleet_unpredicted";
+                    write_map_lookups(lines, path, maps, rule);
+                    continue;
+                }
+            };
+            for ((index, route), matcher) in run.indexed().zip(matchers) {
+                if route.share.is_some() || !route.takes_all_matches() {
+                    continue;
+                }
+                // Other targets are left out, because those of a `split` can change without a reload.
+                let target = has_cors(route).then(|| routes::target(&self.frontend.name, route));
+                let (origin, sample) = (
+                    format!("{path}[{index}]"),
+                    format!("str({})", target.as_deref().unwrap_or("/")),
+                );
+                let line = lines.line(&origin, PREDICT).word(&sample);
+                matcher.append(line.literal("if hafleet_unpredicted")).end();
+                if matcher.can_miss_preflight()
+                    && (target.is_some() || route.headers.is_empty() && route.cookies.is_empty())
+                {
+                    let line = lines.line(&origin, PREDICT).word(&sample);
+                    matcher
+                        .append_announced(
+                            line.literal("if hafleet_unpredicted").literal(IS_PREFLIGHT),
+                        )
+                        .end();
+                }
+            }
+        }
+        if let Some(backend) = &self.frontend.default_backend {
+            let line = lines.line(path, PREDICT).word(format!("str({backend})"));
+            line.literal("if hafleet_unpredicted").end();
+        }
+        // The lookups have set the variable that selects a route's actions.
+        lines
+            .line(path, "http-request unset-var(txn.hafleet_backend)")
+            .end();
     }
 }
 
-/// Validates the routes. `structured_backends` are the backends listed under `backends`, as opposed to `raw` text.
 fn validate_routes(
     lines: &mut Lines,
     path: &str,
@@ -122,7 +248,12 @@ impl<'a> RouteRun<'a> {
         self.write_name_checks(lines, structured_backends);
         let mut routes = self.routes.iter();
         let has_tags = routes.any(|route| route_actions::tag(&self.frontend.name, route).is_some());
-        write_map_lookups(lines, self.path, maps, has_tags);
+        // A map value may have a tag after the backend's name.
+        let rule = match has_tags {
+            false => "use_backend %[var(txn.hafleet_backend)] if",
+            true => "use_backend %[var(txn.hafleet_backend),word(1,/)] if",
+        };
+        write_map_lookups(lines, self.path, maps, rule);
     }
 
     /// A route may name a backend that only `raw` text defines. hafleet cannot check that name, and HAProxy does not
@@ -141,7 +272,13 @@ impl<'a> RouteRun<'a> {
         }
     }
 
-    fn write_as_rules(self, lines: &mut Lines, sni_fetches: &SniFetches, maps: &mut ProxyMaps<'_>) {
+    fn write_as_rules(
+        self,
+        lines: &mut Lines,
+        matchers: &[Matcher<'_>],
+        sni_fetches: &SniFetches,
+        maps: &mut ProxyMaps<'_>,
+    ) {
         let has_host = self
             .routes
             .iter()
@@ -162,8 +299,8 @@ impl<'a> RouteRun<'a> {
                 .literal("FALSE")
                 .end();
         }
-        for (index, route) in self.indexed() {
-            self.write_rules(lines, index, route, sni_fetches, maps);
+        for (route, matcher) in self.indexed().zip(matchers) {
+            self.write_rules(lines, route, matcher, sni_fetches, maps);
         }
     }
 
@@ -171,19 +308,12 @@ impl<'a> RouteRun<'a> {
     fn write_rules(
         self,
         lines: &mut Lines,
-        index: usize,
-        route: &Route,
+        (index, route): (usize, &Route),
+        matcher: &Matcher<'_>,
         sni_fetches: &SniFetches,
         maps: &mut ProxyMaps<'_>,
     ) {
         let (path, frontend) = (format!("{}[{index}]", self.path), &self.frontend.name);
-        let matcher = Matcher::new(
-            lines,
-            &path,
-            &format!("route:{index}"),
-            route.conditions(),
-            maps,
-        );
         let split = Split::new(frontend, index, route, maps);
         let snis: Vec<_> = match &route.sni {
             Some(name) => sni_fetches
@@ -194,10 +324,7 @@ impl<'a> RouteRun<'a> {
             None => vec![None],
         };
         for sni in snis {
-            let conditions = RouteConditions {
-                sni,
-                matcher: &matcher,
-            };
+            let conditions = RouteConditions { sni, matcher };
             if let Some(split) = &split {
                 split.write_rules(lines, &path, |line| conditions.append(line));
                 continue;
@@ -295,10 +422,8 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
     .literal("}")
 }
 
-/// Writes three `use_backend` rules: by host name, by wildcard, and for any host. The routes for one host pattern form
+/// Writes three rules that start with `rule`: by host name, by wildcard, and for any host. The routes for one host pattern form
 /// a *group*. Each rule selects a group, and then the longest matching path prefix in that group.
-///
-/// With `has_tags`, a map value may have a [tag](route_actions) after the backend's name.
 ///
 /// HAProxy evaluates the conditions of a rule from left to right, so each condition passes its result to the next in
 /// a variable:
@@ -309,7 +434,7 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 /// | `txn.hafleet_host`: the request's host | `shop.example.com` |
 /// | `txn.hafleet_route`: the group's name, followed by the path | `shop.example.com/api/users/?` |
 /// | `txn.hafleet_backend`: the map value for the longest prefix of `txn.hafleet_route` | `api` |
-fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], has_tags: bool) {
+fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], rule: &'static str) {
     let [paths, hosts, long_wildcards, wildcards] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();
     let end_with_path_lookup = |line: Line<'_>| {
@@ -320,14 +445,10 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], has
         ));
     };
     let set_route = "),concat(,txn.hafleet_path),set-var(txn.hafleet_route)";
-    let use_backend = match has_tags {
-        false => "use_backend %[var(txn.hafleet_backend)] if",
-        true => "use_backend %[var(txn.hafleet_backend),word(1,/)] if",
-    };
 
     // The group of the exact host name. This rule also sets the path and host variables for the other two.
     let line = lines
-        .line(path, use_backend)
+        .line(path, rule)
         .literal("{ path,concat(/?),set-var(txn.hafleet_path) -m found }");
     let line = append_host_capture(line).literal("{").map_lookup(
         "var(txn.hafleet_host),map_str(",
@@ -337,7 +458,7 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], has
     end_with_path_lookup(line.literal("-m found }"));
 
     // The group of the longest matching wildcard. The first condition skips the regex if there are no wildcards.
-    let line = lines.line(path, use_backend).literal("{");
+    let line = lines.line(path, rule).literal("{");
     let line = line.map_lookup(&format!("str({ROOT_DOMAIN}),map_beg("), &wildcards, ")");
     let line = line.literal("-m found } {").map_lookup(
         &format!("{},map_beg(", reversed_domain_sample()),
@@ -353,7 +474,7 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 4], has
     end_with_path_lookup(line.literal("-m len 0 }"));
 
     // The "any host" group, whose keys consist of the path alone.
-    let line = lines.line(path, use_backend).literal("{").map_lookup(
+    let line = lines.line(path, rule).literal("{").map_lookup(
         "var(txn.hafleet_path),map_beg(",
         &paths,
         "),set-var(txn.hafleet_backend)",

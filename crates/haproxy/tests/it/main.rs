@@ -16,6 +16,7 @@ mod blocks;
 mod capture;
 mod certificates;
 mod client_certificates;
+mod cors;
 mod counters;
 mod drift;
 mod drop_syn;
