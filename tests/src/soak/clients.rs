@@ -15,7 +15,8 @@ use super::plan::Feature;
 use super::record::{Log, Outcome, Request};
 use super::sources::TEAM;
 use super::specs::{
-    BLOCKED_CLIENT, LISTED_CLIENT, PLANNED_SERVICE, SCRAPER_PATH, TEAM_PATH, host_of,
+    ALLOWED_ORIGIN, BLOCKED_CLIENT, LISTED_CLIENT, PLANNED_SERVICE, SCRAPER_PATH, TEAM_PATH,
+    host_of,
 };
 use super::world::World;
 
@@ -45,6 +46,8 @@ pub(super) enum Client {
     WebSocket,
     /// Sends POSTs without a body, which HAProxy could easily repeat. Each has its own URI.
     Post,
+    /// Offers an upgrade to h2c, as `curl --http2` does. Status 101 counts as a failure.
+    H2c,
     /// Requests a path that an access rule protects.
     Intruder,
     /// Requests a path that a team's access rule protects.
@@ -167,6 +170,7 @@ pub(super) fn start(world: &World) {
         (Feature::Feeds, Client::Listed),
         (Feature::Blocks, Client::Blocked),
         (Feature::UserAgentBlocks, Client::Scraper),
+        (Feature::H2cOffers, Client::H2c),
     ] {
         if world.plan.has(feature) {
             start_client(client, service);
@@ -243,11 +247,19 @@ impl Session {
             Client::Post => (Method::POST, format!("{path}?{}", rand::random::<u64>())),
             _ => (Method::GET, path.to_owned()),
         };
+        let headers: &[_] = match self.client {
+            Client::H2c => &[("connection", "upgrade"), ("upgrade", "h2c")],
+            Client::Post => &[("origin", ALLOWED_ORIGIN)],
+            _ => &[],
+        };
         let reusable = open
             .take()
             .filter(|open| open.opened_at.elapsed() < CONNECTION_LIFETIME);
         if let Some(mut reused) = reusable {
-            let result = reused.connection.exchange(&method, &host, &path).await;
+            let result = reused
+                .connection
+                .exchange(&method, &host, &path, headers)
+                .await;
             if !matches!(result, Err(Failure::Unsent)) {
                 *open = result.is_ok().then_some(reused);
                 return result;
@@ -262,7 +274,7 @@ impl Session {
             .connector
             .open(protocol, source, address, &host)
             .await?;
-        let body = connection.exchange(&method, &host, &path).await?;
+        let body = connection.exchange(&method, &host, &path, headers).await?;
         let opened_at = Instant::now();
         *open = Some(OpenConnection {
             connection,

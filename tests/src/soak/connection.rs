@@ -168,12 +168,13 @@ impl Connector {
 }
 
 impl Connection {
-    /// Sends a request or a WebSocket message, and returns the body of the response.
+    /// Sends a request or a WebSocket message, and returns the body of the response. Only HTTP/1.1 sends the `headers`.
     pub(super) async fn exchange(
         &mut self,
         method: &Method,
         host: &str,
         path: &str,
+        headers: &[(&str, &str)],
     ) -> Result<Vec<u8>, Failure> {
         match self {
             Self::Http1(sender) => {
@@ -186,6 +187,9 @@ impl Connection {
                         format!("soak {}", path.escape_default()),
                     )
                     .header(header::HOST, host);
+                let request = headers.iter().fold(request, |request, (name, value)| {
+                    request.header(*name, *value)
+                });
                 read_body(sender.try_send_request(request.body(Empty::new())?).await).await
             }
             Self::Http2(sender) => {

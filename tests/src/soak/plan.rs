@@ -48,11 +48,13 @@ pub enum Feature {
     ConnectionLimit,
     /// The servers pass their health checks only if those send a header.
     CheckHeaders,
-    /// Routes have conditions, a rewrite, a policy and a split by cookie.
+    /// Routes have conditions, a rewrite, a split by cookie, and a policy with CORS and a long header.
     RoutePolicy,
     /// A host with its own clients is in maintenance.
     Maintenance,
     UserAgentBlocks,
+    /// A client offers an upgrade to h2c, which the servers would accept.
+    H2cOffers,
 }
 
 /// The probability with which a seed enables each feature. An event also enables the features that it needs.
@@ -71,13 +73,14 @@ const FEATURES: [(Feature, f64); 11] = [
 ];
 
 /// Like [`FEATURES`], but drawn after the events, which therefore cannot need them.
-const LATE_FEATURES: [(Feature, f64); 6] = [
+const LATE_FEATURES: [(Feature, f64); 7] = [
     (Feature::Resilient, 0.5),
     (Feature::ConnectionLimit, 0.4),
     (Feature::CheckHeaders, 0.3),
     (Feature::RoutePolicy, 0.5),
     (Feature::Maintenance, 0.4),
     (Feature::UserAgentBlocks, 0.4),
+    (Feature::H2cOffers, 0.4),
 ];
 
 const DRAIN: Action = Action::Command(Command::Drain);

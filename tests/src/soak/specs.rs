@@ -27,6 +27,8 @@ pub(super) const PLANNED_SERVICE: &str = "planned";
 pub(super) const SCRAPER_PATH: &str = "/scraper";
 /// The path that the team denies to all clients.
 pub(super) const TEAM_PATH: &str = "/private";
+/// The origin that the routes' CORS policy allows.
+pub(super) const ALLOWED_ORIGIN: &str = "https://pages.example.com";
 pub(super) const DENY_LIST: &str = "denied.txt";
 pub(super) const LISTED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 1);
 pub(super) const BLOCKED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 2);
@@ -239,7 +241,9 @@ backends:
             true => format!(
                 "{{hosts: [{host}], path_prefix: /, except_headers: {{x-test: {{contains: [skip]}}}}, replace_prefix: /, \
                  split: {{{backend}: 1}}, share_by: cookie, request_headers: {{set: {{x-service: {service}}}}}, hsts: true, \
-                 rate_limits: [{limit}]}}"
+                 response_headers: {{set: {{content-security-policy: {}}}}}, cors: {{origins: ['{ALLOWED_ORIGIN}']}}, \
+                 rate_limits: [{limit}]}}",
+                "a".repeat(2_000)
             ),
             false => format!("{{host: {host}, backend: {backend}}}"),
         }
