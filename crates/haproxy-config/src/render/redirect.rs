@@ -1,6 +1,6 @@
 //! Renders HTTP redirect rules.
 
-use hafleet_model::spec::{Redirect, RedirectScheme, Www};
+use hafleet_model::spec::{Redirect, RedirectScheme, RedirectTarget, Www};
 
 use super::condition::Matcher;
 use super::forwarded::SchemeSource;
@@ -75,21 +75,20 @@ fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
             RedirectScheme::Http => "scheme http",
         });
     }
-    if let Some(prefix) = &redirect.prefix {
-        return line.literal("prefix").format_word(prefix);
-    }
-    let line = line.literal("location");
-    let (Some(new_prefix), Some(old_prefix)) = (&redirect.replace_prefix, &redirect.path_prefix)
-    else {
-        return line.format_word(redirect.location.as_deref().unwrap_or_default());
-    };
-
-    // The location is the new prefix, followed by the request's path and query without the old prefix.
-    let new_prefix = escape_log_format(new_prefix.trim_end_matches('/'));
-    let old_prefix_length = old_prefix.trim_end_matches('/').len();
-    match new_prefix.is_empty() {
-        false => line.word(format!("{new_prefix}%[pathq,bytes({old_prefix_length})]")),
-        // Start the location with exactly one slash, because `//x` would redirect to the host `x`.
-        true => line.word(format!("%[pathq,bytes({old_prefix_length}),regsub(^/*,/)]")),
+    match redirect.target().unwrap_or(RedirectTarget::Fixed("")) {
+        RedirectTarget::Fixed(url) => line.literal("location").format_word(url),
+        RedirectTarget::WithPath {
+            prefix,
+            skipped_bytes,
+        } => match (prefix, skipped_bytes) {
+            ("", _) => line
+                .literal("location")
+                .word(format!("%[pathq,bytes({skipped_bytes}),regsub(^/*,/)]")),
+            (_, 0) => line.literal("prefix").format_word(prefix),
+            _ => line.literal("location").word(format!(
+                "{}%[pathq,bytes({skipped_bytes})]",
+                escape_log_format(prefix)
+            )),
+        },
     }
 }

@@ -491,6 +491,7 @@ fn redirect_rules_set_the_expected_location() {
              - {{path: /, location: /start}}\n  \
              - {{path_prefix: /old/, replace_prefix: /new}}\n  \
              - {{path_prefix: /shop, replace_prefix: /}}\n  \
+             - {{host: moved.example, prefix: 'https://new.example/'}}\n  \
              - {{scheme: https, except_paths: [/.well-known/acme-challenge, /start], except_hosts: [plain.example]}}"
         );
         apply(&mut proxy, &spec(&fields), 1).await;
@@ -536,6 +537,7 @@ fn redirect_rules_set_the_expected_location() {
                 "/evil.example/a",
             ),
             ("x.example", "/shop", "http", "/"),
+            ("moved.example", "/a?b", "http", "https://new.example/a?b"),
             ("x.example", "/a", "http", "https://x.example/a"),
             ("x.example", "/a", "https", "200"),
             ("x.example", "/.well-known/acme-challenge/t", "http", "200"),

@@ -279,6 +279,43 @@ impl Redirect {
     fn default_code() -> u16 {
         302
     }
+
+    /// Returns the name and the value of the field that holds a URL. `scheme` and `www` redirects have none.
+    pub(super) fn url_field(&self) -> Option<(&'static str, &str)> {
+        let fields = [
+            ("prefix", &self.prefix),
+            ("location", &self.location),
+            ("replace_prefix", &self.replace_prefix),
+        ];
+        (fields.into_iter()).find_map(|(field, url)| Some((field, url.as_deref()?)))
+    }
+
+    /// Returns how the `Location` header is built, or `None` for a `scheme` or `www` redirect.
+    pub fn target(&self) -> Option<RedirectTarget<'_>> {
+        if let Some(url) = &self.location {
+            return Some(RedirectTarget::Fixed(url));
+        }
+        let (new, old) = match &self.prefix {
+            Some(prefix) => (prefix, ""),
+            None => (self.replace_prefix.as_ref()?, self.path_prefix.as_deref()?),
+        };
+        Some(RedirectTarget::WithPath {
+            prefix: new.trim_end_matches('/'),
+            skipped_bytes: old.trim_end_matches('/').len(),
+        })
+    }
+}
+
+/// The recipe for a redirect's `Location` header, shared by the renderer and the loop check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RedirectTarget<'a> {
+    Fixed(&'a str),
+    /// `prefix`, followed by the request's path and query without their first bytes. If `prefix` is empty, the result
+    /// starts with exactly one slash, because `//x` would redirect to the host `x`.
+    WithPath {
+        prefix: &'a str,
+        skipped_bytes: usize,
+    },
 }
 
 /// Whether a redirect adds or removes the `www.` prefix of the host.

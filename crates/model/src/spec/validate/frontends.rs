@@ -164,14 +164,8 @@ impl Validator<'_> {
     fn check_redirect(&mut self, path: &str, redirect: &Redirect) {
         self.check_conditions(path, &redirect.conditions());
         self.check_redirect_target(path, redirect);
-        for (field, text) in [
-            ("prefix", &redirect.prefix),
-            ("location", &redirect.location),
-            ("replace_prefix", &redirect.replace_prefix),
-        ] {
-            if let Some(text) = text {
-                self.check_printable(&format!("{path}.{field}"), text);
-            }
+        if let Some((field, url)) = redirect.url_field() {
+            self.check_printable(&format!("{path}.{field}"), url);
         }
         if !Redirect::CODES.contains(&redirect.code) {
             let message = format!(
