@@ -6,9 +6,8 @@
 //!
 //! Routes and redirects match the path as sent. Access rules and rate limits also match a normalised copy ([`super::paths`]).
 
-use std::net::Ipv6Addr;
-
 use hafleet_model::spec::{Condition, Conditions, NamedValues, Pattern, ValueMatch};
+pub(super) use hafleet_model::spec::{HostPattern, normalize_host};
 
 use super::lines::{Line, Lines};
 use super::lists::{ListMembership, NetworkList, ProxyMaps};
@@ -337,27 +336,6 @@ pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
     line.literal("{")
         .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))
         .literal("-m found }")
-}
-
-/// A normalised host: in lower case, without trailing dot, and with IPv6 addresses in brackets as in requests.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum HostPattern {
-    Exact(String),
-    /// A wildcard that matches all names with this suffix, which starts with a dot.
-    Suffix(String),
-}
-
-pub(super) fn normalize_host(host: &str) -> HostPattern {
-    let host = host.to_ascii_lowercase();
-    let host = host.trim_end_matches('.');
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    if let Ok(address) = bare.parse::<Ipv6Addr>() {
-        return HostPattern::Exact(format!("[{address}]"));
-    }
-    match host.strip_prefix('*') {
-        Some(suffix) => HostPattern::Suffix(suffix.to_owned()),
-        None => HostPattern::Exact(host.to_owned()),
-    }
 }
 
 /// Returns `prefix` with exactly one trailing slash. The rendered conditions also append a slash to the request's path,

@@ -21,6 +21,7 @@ mod frontend;
 mod global;
 mod haproxy_cfg;
 mod headers;
+mod host;
 mod incremental;
 mod kubernetes;
 mod load;
@@ -79,6 +80,7 @@ pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersio
 pub use global::{Defaults, Global, Mode, Timeouts};
 pub use haproxy_cfg::wrap_haproxy_cfg;
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
+pub use host::{HostPattern, host_covers, normalize_host};
 pub use incremental::{item_line_range, load_incremental, server_line_range};
 pub use kubernetes::{KubernetesAddress, KubernetesSource, ServicePort, Via, is_kubernetes_name};
 pub use load::{
@@ -116,8 +118,7 @@ pub use source::{
 };
 pub use team::{
     LoadedPart, MAX_PART_BYTES, Part, PartBackend, PartId, PartRecord, PartRecords, PartSelection,
-    Quotas, ServerPolicy, Team, changed_parts, dropped_server_warnings, host_covers, is_part,
-    load_part,
+    Quotas, ServerPolicy, Team, changed_parts, dropped_server_warnings, is_part, load_part,
 };
 pub use time::TimeSpan;
 pub use undo::SpecItems;

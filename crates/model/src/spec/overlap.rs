@@ -55,7 +55,10 @@ fn implies(given: Condition<'_>, condition: Condition<'_>) -> bool {
         (C::ExceptPaths(outer), C::ExceptPaths(inner)) => {
             all_within(inner, outer, |outer, inner| has_prefix(inner, outer))
         }
-        (C::Path(path) | C::PathPrefix(path), C::ExceptPaths(excluded)) => !excluded
+        (C::Path(path), C::ExceptPaths(excluded)) => {
+            !excluded.iter().any(|prefix| has_prefix(path, prefix))
+        }
+        (C::PathPrefix(path), C::ExceptPaths(excluded)) => !excluded
             .iter()
             .any(|other| has_prefix(path, other) || has_prefix(other, path)),
         (C::Methods(inner), C::Methods(outer)) => all_within(inner, outer, String::eq),
@@ -203,6 +206,7 @@ mod tests {
             ("except_paths: [/a]", "except_paths: [/a/b]", false, true),
             ("except_paths: [/a]", "path_prefix: /b", true, true),
             ("except_paths: [/a/b]", "path_prefix: /a", false, true),
+            ("except_paths: [/a/b]", "path: /a", true, true),
             ("except_hosts: [x.a.test]", "host: '*.a.test'", false, true),
         ] {
             let values = [a, b].map(|rule| parse_yaml(&format!("{{{rule}}}"), 100).unwrap());

@@ -10,6 +10,7 @@
 mod binds;
 mod guards;
 mod lints;
+mod redirect_loop;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};

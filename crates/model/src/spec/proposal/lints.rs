@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::binds::port_conflicts;
-use super::{Spec, verbatim_texts};
+use super::{Spec, redirect_loop, verbatim_texts};
 use crate::spec::load_balancer::{Policy, SECURITY_POLICIES};
 use crate::spec::message_size::{excessive_growth, oversized_texts};
-use crate::spec::{Condition, Diagnostic, Frontend, LoadBalancer, Redirect};
+use crate::spec::{Diagnostic, LoadBalancer};
 
 /// The names of session cookies in common application frameworks, in lowercase.
 const SESSION_COOKIES: [&str; 15] = [
@@ -51,11 +51,25 @@ fn find_mistakes(spec: &Spec) -> Vec<Diagnostic> {
 fn redirect_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
     for (section_index, frontend) in spec.frontends.iter().enumerate() {
-        let served = ServedUrls::from_frontend(frontend);
         for (index, redirect) in frontend.redirects.iter().enumerate() {
+            let Some((_, url)) = redirect.url_field() else {
+                continue;
+            };
+            let message = if url.contains("%[") {
+                format!(
+                    "{url:?} would be sent to clients literally, because %[…] is not expanded here. Add \
+                     one redirect per host, or use a `raw` line: http-request redirect prefix …"
+                )
+            } else if redirect_loop::loops(spec, frontend, index) {
+                format!(
+                    "redirect loop: the target {url} matches this redirect again. Exclude the target with \
+                     `except_hosts` or `except_paths`, or redirect one exact `path` to a `location`"
+                )
+            } else {
+                continue;
+            };
             let path = format!("frontends[{section_index}].redirects[{index}]");
-            let message = unexpanded_fetch(redirect).or_else(|| redirect_loop(redirect, &served));
-            mistakes.extend(message.map(|message| Diagnostic::new(path, message)));
+            mistakes.push(Diagnostic::new(path, message));
         }
     }
     mistakes
@@ -91,162 +105,6 @@ fn line_breaks_in_raw_lines(spec: &Spec) -> Vec<Diagnostic> {
         Diagnostic::new(path, message)
     });
     mistakes.collect()
-}
-
-/// Reports a redirect target that contains a sample fetch, such as `%[hdr(host)]`. HAProxy would not expand it.
-fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
-    let texts = [
-        &redirect.prefix,
-        &redirect.location,
-        &redirect.replace_prefix,
-    ];
-    // A valid redirect sets at most one of these fields.
-    let text = texts.into_iter().flatten().next()?;
-    text.contains("%[").then(|| {
-        format!(
-            "{text:?} would be sent to clients literally, because %[…] is not expanded here. Add \
-             one redirect per host, or use a `raw` line: http-request redirect prefix …"
-        )
-    })
-}
-
-/// Reports a redirect whose target matches the same redirect again.
-fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
-    let target = RedirectTarget::parse(redirect)?;
-    // Any other condition may fail for the second request.
-    let is_predictable = |condition: &Condition<'_>| {
-        matches!(
-            condition,
-            Condition::Path(_)
-                | Condition::PathPrefix(_)
-                | Condition::ExceptPaths(_)
-                | Condition::ExceptHosts(_)
-        )
-    };
-    let loops = redirect
-        .conditions()
-        .without_hosts()
-        .iter()
-        .all(is_predictable)
-        && target.scheme.is_none_or(|scheme| served.has_scheme(scheme))
-        && target.matches_host(redirect, served)
-        && !target.is_excepted(redirect)
-        && target.matches_path(redirect);
-    let target_url = target.url;
-    loops.then(|| {
-        format!(
-            "redirect loop: the target {target_url} matches this redirect again. Restrict the redirect \
-             with `host`, `path_prefix`, or `path` for one exact path"
-        )
-    })
-}
-
-/// The URL that a redirect sends clients to. The methods check whether a request for this URL matches the redirect.
-struct RedirectTarget<'a> {
-    url: &'a str,
-    scheme: Option<&'a str>,
-    host: Option<&'a str>,
-    path: &'a str,
-    appends_request_path: bool,
-}
-
-impl<'a> RedirectTarget<'a> {
-    fn parse(redirect: &'a Redirect) -> Option<Self> {
-        // HAProxy appends the request's path to `prefix`. `location` and `replace_prefix` are treated as fixed URLs.
-        let url = redirect
-            .prefix
-            .as_deref()
-            .or(redirect.location.as_deref())
-            .or(redirect.replace_prefix.as_deref())?;
-        let (scheme, host, after_host) = match url.split_once("://") {
-            Some((scheme, rest)) => {
-                let host_end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-                (Some(scheme), Some(&rest[..host_end]), &rest[host_end..])
-            }
-            None => (None, None, url),
-        };
-        Some(Self {
-            url,
-            scheme,
-            host,
-            path: after_host.split(['?', '#']).next().unwrap_or_default(),
-            appends_request_path: redirect.prefix.is_some(),
-        })
-    }
-
-    fn matches_host(&self, redirect: &Redirect, served: &ServedUrls) -> bool {
-        let Some(host) = self.host else {
-            // A relative target keeps the request's host, which has already matched.
-            return true;
-        };
-        match redirect.conditions().hosts() {
-            // The redirect matches any host, so it loops if the client returns to this frontend. Assume that the client
-            // returns if the frontend has a route for the target host.
-            [] => served.hosts.contains(&host.to_ascii_lowercase()),
-            hosts => hosts.iter().any(|other| host.eq_ignore_ascii_case(other)),
-        }
-    }
-
-    fn is_excepted(&self, redirect: &Redirect) -> bool {
-        let mut except_paths = redirect.except_paths.iter();
-        if !self.appends_request_path && except_paths.any(|path| is_at_or_below(self.path, path)) {
-            return true;
-        }
-        let Some(host) = self.host else {
-            return false;
-        };
-        let mut except_hosts = redirect.except_hosts.iter();
-        except_hosts.any(|other| host.eq_ignore_ascii_case(other))
-    }
-
-    fn matches_path(&self, redirect: &Redirect) -> bool {
-        // A `prefix` without a path, such as `https://example.com`, keeps the request's path, which already matched.
-        let keeps_request_path =
-            self.appends_request_path && self.path.trim_end_matches('/').is_empty();
-        match (&redirect.path, &redirect.path_prefix) {
-            (Some(path), _) if self.appends_request_path => {
-                keeps_request_path && path.starts_with('/')
-            }
-            (Some(path), _) => path == self.path || (path == "/" && self.path.is_empty()),
-            (None, Some(prefix)) => is_at_or_below(self.path, prefix) || keeps_request_path,
-            (None, None) => true,
-        }
-    }
-}
-
-/// Returns whether `path` equals `prefix` or is below it, comparing whole segments.
-fn is_at_or_below(path: &str, prefix: &str) -> bool {
-    let prefix = format!("{}/", prefix.trim_end_matches('/'));
-    format!("{}/", path.trim_end_matches('/')).starts_with(&prefix)
-}
-
-/// The hosts and schemes that one frontend serves.
-struct ServedUrls {
-    /// The hosts of the frontend's routes, in lowercase.
-    hosts: BTreeSet<String>,
-    has_http: bool,
-    has_https: bool,
-}
-
-impl ServedUrls {
-    fn from_frontend(frontend: &Frontend) -> Self {
-        let hosts = frontend
-            .routes
-            .iter()
-            .flat_map(|route| route.conditions().hosts());
-        Self {
-            hosts: hosts.map(|host| host.to_ascii_lowercase()).collect(),
-            has_http: frontend.binds.iter().any(|bind| bind.tls.is_none()),
-            has_https: frontend.binds.iter().any(|bind| bind.tls.is_some()),
-        }
-    }
-
-    fn has_scheme(&self, scheme: &str) -> bool {
-        match scheme.eq_ignore_ascii_case("https") {
-            true => self.has_https,
-            false => self.has_http,
-        }
-    }
 }
 
 /// Finds emulated ELBs (`load_balancers`) whose names collide in DNS, or that refer to unknown TLS security policies.
@@ -313,6 +171,20 @@ mod tests {
             // This redirect does not loop. It is reported because its sample fetch would not be expanded.
             "{host: example.com, prefix: 'https://www.%[hdr(host)]'}",
             "{path_prefix: /old, replace_prefix: /old/new}",
+            "{host: '*.example.com', prefix: 'http://www.example.com'}",
+            "{host: a.example.com., prefix: 'HTTP://a.example.com:80/'}",
+            "{host: '2001:db8::1', location: 'http://[2001:db8:0::1]'}",
+            "{host: a.example.com, location: '//a.example.com/x'}",
+            "{path: /app, path_prefix: /app, replace_prefix: /app/}",
+            "{path_prefix: /app, location: start}",
+            "{path: /app, location: '?start'}",
+            "{path_suffix: [.php], methods: [GET], prefix: /old}",
+            "{location: /, except_paths: [/a]}",
+            // The earlier redirect does not take the target, or not from every client.
+            "{path: /a, location: 'http://b'}, {location: /}",
+            "{cookies: {a: }, location: 'http://b'}, {location: /}",
+            "{www: remove}, {host: '*.example.com', prefix: 'http://a.example.com'}",
+            "{scheme: http}, {location: /}",
         ] {
             assert_eq!(count_redirect_mistakes(mistake), 1, "{mistake}");
         }
@@ -327,9 +199,37 @@ mod tests {
             "{location: /soon, except_paths: [/soon]}",
             "{path_prefix: /old, replace_prefix: /new}",
             "{prefix: 'http://www.example.com', except_hosts: [www.example.com]}",
+            "{host: '*.example.com', prefix: 'http://example.com'}",
+            "{host: '*.example.com', prefix: 'http://www.example.com:8080'}",
+            "{host: '*.example.com', prefix: 'http://a.b.example.com', except_hosts: ['*.b.example.com']}",
+            "{host: '*.example.com', prefix: 'http://www.example.com', except_headers: {X-Cdn: }}",
+            "{path: /app, location: /app/}",
+            "{path_prefix: /app, location: ../start}",
+            "{location: 'mailto:ada@example.com'}",
+            "{prefix: /shop, except_paths: [/shop]}",
+            "{path_prefix: /a/a, replace_prefix: /a}",
+            // The earlier redirect takes the target.
+            "{www: remove}, {host: '*.example.com', prefix: 'http://www.example.com'}",
+            "{scheme: https}, {host: '*.example.com', prefix: 'http://www.example.com'}",
+            "{path: /a/b, location: /c}, {path_prefix: /a, location: /a/b}",
+            "{path_regex: b$, location: /c}, {path_prefix: /a, location: /a/b}",
         ] {
             assert_eq!(count_redirect_mistakes(valid), 0, "{valid}");
         }
+    }
+
+    #[test]
+    fn redirect_to_another_frontend_is_no_loop() {
+        let text = |other_port: u16| {
+            format!(
+                "version: 1
+frontends:
+- {{name: a, binds: [{{port: 8080}}], redirects: [{{host: '*.a.test', prefix: 'http://www.a.test'}}]}}
+- {{name: b, binds: [{{port: {other_port}}}], default_response: {{}}}}"
+            )
+        };
+        assert_eq!(mistakes_in(&text(80)), []);
+        assert_eq!(mistakes_in(&text(81)).len(), 1);
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub use part::{Part, PartBackend, PartId, PartSelection};
 pub use part_file::{LoadedPart, MAX_PART_BYTES, is_part, load_part};
 pub use server_policy::{ServerPolicy, dropped_server_warnings};
 
-use super::{AcmeCertificate, AcmeDirectory, Network, Spec, canonical_name};
+use super::{AcmeCertificate, AcmeDirectory, Network, Spec, host_covers};
 
 /// A team and its grant: the hosts and server networks that its parts may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -104,15 +104,6 @@ impl Spec {
     pub fn backend_owner(&self, backend: &str) -> Option<&PartId> {
         let found = self.backends.iter().find(|other| other.name == backend);
         found?.part.as_ref()
-    }
-}
-
-/// Returns whether `outer` matches every request host that `inner` matches. Either argument may be a wildcard.
-pub fn host_covers(outer: &str, inner: &str) -> bool {
-    let (outer, inner) = (canonical_name(outer), canonical_name(inner));
-    match outer.strip_prefix('*') {
-        Some(suffix) => inner.ends_with(suffix),
-        None => outer == inner,
     }
 }
 

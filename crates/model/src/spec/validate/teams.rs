@@ -123,7 +123,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::spec::team::host_covers;
+    use crate::spec::host_covers;
 
     #[test]
     fn hosts_overlap_exactly_when_one_covers_the_other() {
