@@ -51,6 +51,7 @@ mod time;
 mod undo;
 mod unknown_field;
 mod validate;
+mod variable_warnings;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};

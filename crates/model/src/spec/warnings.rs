@@ -9,6 +9,7 @@ use super::kubernetes::kubernetes_warnings;
 use super::message_size::reserve_warning;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
+use super::variable_warnings::variable_warnings;
 use super::{
     Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, RateLimit, Route, ShareBy,
     Spec,
@@ -27,6 +28,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));
     warnings.extend(avoidable_limit_warnings(spec));
     warnings.extend(stripped_scheme_warnings(spec));
+    warnings.extend(variable_warnings(spec));
     visit_rules(spec, |path, conditions| {
         warnings.extend(literal_asterisk_warnings(path, conditions));
     });
