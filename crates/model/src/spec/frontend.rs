@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::policy::with_policy;
 use super::{
     Access, Compression, Conditions, ErrorPages, FixedResponse, Forwarded, Headers, HostPolicy,
-    Mode, RateLimit, Redirect, RequestLog, Route, Timeouts, switch,
+    Mode, RateLimit, Redirect, RequestLog, Route, Spec, Timeouts, switch,
 };
 use crate::ParseValueError;
 
@@ -156,6 +156,17 @@ impl Frontend {
             host_policies: Vec::new(),
             raw: Vec::new(),
         }
+    }
+}
+
+impl Spec {
+    /// Returns whether `frontend` gets routes from `discovery.services` or from a team's parts.
+    pub(super) fn adds_routes_to(&self, frontend: &Frontend) -> bool {
+        let services = self.discovery.services.iter();
+        let names =
+            services.flat_map(|services| services.frontend.iter().chain(&services.tls_frontend));
+        let mut names = names.chain(self.teams.iter().map(|team| &team.frontend));
+        names.any(|name| *name == frontend.name)
     }
 }
 

@@ -29,6 +29,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(avoidable_limit_warnings(spec));
     warnings.extend(stripped_scheme_warnings(spec));
     warnings.extend(variable_warnings(spec));
+    warnings.extend(changed_host_warnings(spec));
     visit_rules(spec, |path, conditions| {
         warnings.extend(literal_asterisk_warnings(path, conditions));
     });
@@ -108,6 +109,21 @@ fn literal_asterisk_warnings(path: &str, conditions: &Conditions<'_>) -> Vec<Dia
         }
     }
     warnings
+}
+
+/// Warns about frontends that change the `Host` header, and then select a route by host.
+fn changed_host_warnings(spec: &Spec) -> impl Iterator<Item = Diagnostic> {
+    const MESSAGE: &str = "routes match the changed `Host`, not the host that the client requested: change the \
+        header in the `request_headers` of a route or backend instead";
+    let frontends = spec.frontends.iter().enumerate();
+    let affected = frontends.filter(|(_, frontend)| {
+        let mut routes = frontend.routes.iter();
+        frontend.request_headers.changes_host()
+            && (routes.any(|route| route.conditions().reads_host())
+                || spec.adds_routes_to(frontend))
+    });
+    affected
+        .map(|(index, _)| Diagnostic::new(format!("frontends[{index}].request_headers"), MESSAGE))
 }
 
 /// Warns about routes that strip a prefix which ends in a colon. A `by: path` limit takes `/v1://x/login` for an embedded
@@ -423,6 +439,27 @@ backends: [{name: app}]";
         assert!(
             found[2].contains("routes[4].share: this route gets 5.0% of its requests, not 10%")
         );
+    }
+
+    #[test]
+    fn new_host_before_routes_by_host_causes_a_warning() {
+        let team = "teams: [{name: shop, frontend: web, hosts: [a.test], networks: [10.0.0.0/8]}]";
+        for (header, condition, teams, expected) in [
+            ("host", "host: a.test", "", 1),
+            ("Host", "except_hosts: [a.test]", "", 1),
+            ("Host", "path: /", team, 1),
+            ("Host", "path: /", "", 0),
+            ("X-Host", "host: a.test", team, 0),
+        ] {
+            let text = format!(
+                "version: 1
+frontends: [{{name: web, binds: [{{port: 80}}], request_headers: {{set: {{{header}: b}}}}, routes: [{{{condition}, backend: app}}]}}]
+backends: [{{name: app, request_headers: {{set: {{Host: c}}}}}}]
+{teams}"
+            );
+            let found = warnings(&load(&text).unwrap().spec);
+            assert_eq!(found.len(), expected, "{text}");
+        }
     }
 
     #[test]

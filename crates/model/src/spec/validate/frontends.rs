@@ -69,21 +69,10 @@ impl Validator<'_> {
     /// Returns whether `frontend` can handle requests without a `default_backend`. This includes a frontend that will
     /// get its routes later, from services discovered in etcd or from a team's parts.
     fn has_rules(&self, frontend: &Frontend) -> bool {
-        let mut teams = self.spec.teams.iter();
         !frontend.routes.is_empty()
             || !frontend.redirects.is_empty()
             || !frontend.raw.is_empty()
-            || self.has_service_routes(frontend)
-            || teams.any(|team| team.frontend == frontend.name)
-    }
-
-    /// Returns whether `discovery.services` adds routes to `frontend`.
-    fn has_service_routes(&self, frontend: &Frontend) -> bool {
-        let services = self.spec.discovery.services.as_ref();
-        services.is_some_and(|services| {
-            let name = Some(&frontend.name);
-            services.frontend.as_ref() == name || services.tls_frontend.as_ref() == name
-        })
+            || self.spec.adds_routes_to(frontend)
     }
 
     fn check_bind(&mut self, path: &str, bind: &Bind) {
