@@ -20,7 +20,7 @@ use super::headers::IS_PREFLIGHT;
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
 use super::routes::{self, MAX_REVERSED_LABELS, ROOT_DOMAIN, RenderedMap};
-use super::split::Split;
+use super::split::{self, Split};
 use super::{route_actions, validate_name};
 
 /// The routes of one frontend.
@@ -314,7 +314,7 @@ impl<'a> RouteRun<'a> {
         maps: &mut ProxyMaps<'_>,
     ) {
         let (path, frontend) = (format!("{}[{index}]", self.path), &self.frontend.name);
-        let split = Split::new(frontend, index, route, maps);
+        let split = Split::new(self.frontend, index, route, maps);
         let snis: Vec<_> = match &route.sni {
             Some(name) => sni_fetches
                 .0
@@ -335,7 +335,9 @@ impl<'a> RouteRun<'a> {
             let mut line =
                 conditions.append(line.flag("if", !route.is_unconditional() || tag.is_some()));
             if let Some(percent) = route.share {
-                line = append_percentage(line, index, percent, route.share_by, maps);
+                let last = split::group(self.frontend, route).next_back();
+                let seed = last.map_or(index, |(last, _)| last);
+                line = append_percentage(line, (index, seed), percent, route.share_by, maps);
             }
             match tag {
                 Some(tag) => route_actions::append_target_variable(line, &backend, &tag).end(),
@@ -363,18 +365,18 @@ impl RouteConditions<'_> {
 /// Appends a condition that matches `percent` of the requests.
 ///
 /// The condition draws a number from 0 to 99, either randomly or by hashing the client address. The hash is seeded with
-/// `route_index`, so that routes draw independently. The condition matches if the number is below `percent`. `percent`
+/// `seed`, so that unrelated routes draw independently. The condition matches if the number is below `percent`. `percent`
 /// is stored in a map, so that it can change without a reload.
 fn append_percentage<'l>(
     line: Line<'l>,
-    route_index: usize,
+    (route_index, seed): (usize, usize),
     percent: u8,
     by: ShareBy,
     frontend_maps: &mut ProxyMaps<'_>,
 ) -> Line<'l> {
     let draw = match by {
         ShareBy::Request | ShareBy::Cookie => "rand(100),set-var(txn.hafleet_drawn)".to_owned(),
-        ShareBy::Address => format!("src,xxh32({route_index}),mod(100),set-var(txn.hafleet_drawn)"),
+        ShareBy::Address => format!("src,xxh32({seed}),mod(100),set-var(txn.hafleet_drawn)"),
     };
     let line = line.literal("{").word(draw).literal("-m found } {");
     let key = format!("share:{route_index}");

@@ -34,9 +34,14 @@ fn rules_with_own_line<'a>(index: &'a RuleIndex<'_>) -> impl Iterator<Item = Dia
     let selects_backend = |line: &str| {
         // A rendered traffic split assigns each request a number from 0 to 99, in the variable `hafleet_drawn`.
         // A `share` by cookie also has a rule for clients that return with the cookie.
-        let is_percentage = ["rand(", "hafleet_drawn", "req.cook(hafleet-"]
-            .iter()
-            .any(|text| line.contains(text));
+        let is_percentage = [
+            "rand(",
+            "hafleet_drawn",
+            "req.cook(hafleet-",
+            "hafleet_side_",
+        ]
+        .iter()
+        .any(|text| line.contains(text));
         !is_percentage
             && matches!(
                 plain_words(line).as_slice(),

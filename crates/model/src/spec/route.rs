@@ -131,6 +131,24 @@ impl Route {
             && !self.never_matches()
     }
 
+    /// Returns whether this route and `other` divide clients among the same backends, and so must agree on each client.
+    ///
+    /// A cookie records a backend, so routes that followed each other's cookie could not keep different percentages.
+    pub fn divides_like(&self, other: &Self) -> bool {
+        let has_same_percentages = || {
+            self.share == other.share
+                && (self.split == other.split
+                    || self.split_percentages() == other.split_percentages())
+        };
+        self.share_by != ShareBy::Request
+            && self.share_by == other.share_by
+            && self.share.is_some() == other.share.is_some()
+            && self.backends().eq(other.backends())
+            && self.split.is_empty() == other.split.is_empty()
+            && self.respond == other.respond
+            && (self.share_by == ShareBy::Address || has_same_percentages())
+    }
+
     /// Returns the percentage of the requests that each backend in `split` gets. The percentages total 100, and a
     /// backend gets at least 1 unless its weight is 0.
     pub fn split_percentages(&self) -> Vec<(&str, u32)> {
