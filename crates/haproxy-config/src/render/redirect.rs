@@ -77,6 +77,14 @@ fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
     }
     match redirect.target().unwrap_or(RedirectTarget::Fixed("")) {
         RedirectTarget::Fixed(url) => line.literal("location").format_word(url),
+        RedirectTarget::WithQuery(url) => {
+            let url = escape_log_format(url);
+            let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
+            let separator = if url.contains('?') { '&' } else { '?' };
+            // Without a query, the fetch fails, and the whole expression is empty.
+            line.literal("location")
+                .word(format!("{url}%[query,regsub(^,{separator})]{fragment}"))
+        }
         RedirectTarget::WithPath {
             prefix,
             skipped_bytes,

@@ -491,6 +491,8 @@ fn redirect_rules_set_the_expected_location() {
              - {{path: /, location: /start}}\n  \
              - {{path_prefix: /old/, replace_prefix: /new}}\n  \
              - {{path_prefix: /shop, replace_prefix: /}}\n  \
+             - {{path: /app, location: /app/, keep_query: true}}\n  \
+             - {{path: /find, location: '/s?in=a%20b#top', keep_query: true}}\n  \
              - {{host: moved.example, prefix: 'https://new.example/'}}\n  \
              - {{scheme: https, except_paths: [/.well-known/acme-challenge, /start], except_hosts: [plain.example]}}"
         );
@@ -537,6 +539,11 @@ fn redirect_rules_set_the_expected_location() {
                 "/evil.example/a",
             ),
             ("x.example", "/shop", "http", "/"),
+            ("x.example", "/?a", "http", "/start"),
+            ("x.example", "/app", "http", "/app/"),
+            ("x.example", "/app?a=%26&b", "http", "/app/?a=%26&b"),
+            ("x.example", "/find", "http", "/s?in=a%20b#top"),
+            ("x.example", "/find?q=1", "http", "/s?in=a%20b&q=1#top"),
             ("moved.example", "/a?b", "http", "https://new.example/a?b"),
             ("x.example", "/a", "http", "https://x.example/a"),
             ("x.example", "/a", "https", "200"),

@@ -196,7 +196,7 @@ fn any_part(port: u16) -> impl Strategy<Value = Value> {
     let redirect = any_rule(vec![
         json!({"scheme": "https"}),
         json!({"www": "remove"}),
-        json!({"location": "https://elsewhere.example/#'\"${HOME}", "except_hosts": ["a.shop.example.com"]}),
+        json!({"location": "https://elsewhere.example/#'\"${HOME}", "keep_query": true, "except_hosts": ["a.shop.example.com"]}),
         json!({"replace_prefix": "/new"}),
     ]);
     let access = any_rule(vec![

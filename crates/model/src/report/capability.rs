@@ -33,6 +33,8 @@ pub enum Capability {
     RequestOverrides,
     /// The agent accepts a revision as a patch, and gossip digests of over 48,000 bytes.
     LargeFleets,
+    /// The agent parses the spec fields that 0.6.0 added.
+    Spec06,
     /// A capability of a later version.
     #[serde(other)]
     Unknown,
@@ -41,7 +43,7 @@ pub enum Capability {
 impl Capability {
     /// The capabilities that this version lists in `NodeReport::capabilities`. It also has the older capabilities, but
     /// reports those through separate `supports_*` flags.
-    pub const SUPPORTED: [Self; 8] = [
+    pub const SUPPORTED: [Self; 9] = [
         Self::UnlimitedAliases,
         Self::TrafficAnalysis,
         Self::Spec04,
@@ -50,6 +52,7 @@ impl Capability {
         Self::Watches,
         Self::RequestOverrides,
         Self::LargeFleets,
+        Self::Spec06,
     ];
 
     /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:
@@ -62,6 +65,7 @@ impl Capability {
         (Self::Spec03, FIELDS_0_3),
         (Self::Spec04, FIELDS_0_4),
         (Self::Spec05, FIELDS_0_5),
+        (Self::Spec06, FIELDS_0_6),
     ];
 
     /// Returns whether the untyped `spec` has a field that requires this capability. A field counts even if it is
@@ -304,6 +308,8 @@ const FIELDS_0_5: &[&str] = &[
     ".sign_in[].prompt",
     ".teams[].quotas.rate_limits",
 ];
+
+const FIELDS_0_6: &[&str] = &[".frontends[].redirects[].keep_query"];
 
 /// The fields that specs had earlier, but parts only since 0.5.0.
 const PART_FIELDS_0_5: &[&str] = &[".routes[].networks", ".routes[].share_by", ".routes[].sni"];

@@ -278,6 +278,9 @@ with_conditions! {
         /// Redirects to exactly this URL.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub location: Option<String>,
+        /// Whether to add the request's query to `location`. The other targets always keep the query.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub keep_query: bool,
         /// The replacement for `path_prefix`: with `/old` and `/new`, `/old/x` redirects to `/new/x`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub replace_prefix: Option<String>,
@@ -311,7 +314,10 @@ impl Redirect {
     /// Returns how the `Location` header is built, or `None` for a `scheme` or `www` redirect.
     pub fn target(&self) -> Option<RedirectTarget<'_>> {
         if let Some(url) = &self.location {
-            return Some(RedirectTarget::Fixed(url));
+            return Some(match self.keep_query {
+                true => RedirectTarget::WithQuery(url),
+                false => RedirectTarget::Fixed(url),
+            });
         }
         let (new, old) = match &self.prefix {
             Some(prefix) => (prefix, ""),
@@ -328,6 +334,8 @@ impl Redirect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedirectTarget<'a> {
     Fixed(&'a str),
+    /// The URL, with the request's query after its own query and before its fragment.
+    WithQuery(&'a str),
     /// `prefix`, followed by the request's path and query without their first bytes. If `prefix` is empty, the result
     /// starts with exactly one slash, because `//x` would redirect to the host `x`.
     WithPath {

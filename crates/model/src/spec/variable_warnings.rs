@@ -6,7 +6,8 @@ use super::{Diagnostic, Policy, Spec};
 const VARIABLES: &str = "1 2 3 4 5 6 7 8 9 args document_uri host http_host is_args proxy_add_x_forwarded_for \
     query_string remote_addr request_uri scheme server_name server_port uri";
 
-const REDIRECT_REMEDY: &str = "keep the request's path and query with `prefix` or `replace_prefix`, or its host with `scheme` or `www`";
+const REDIRECT_REMEDY: &str = "keep the request's path with `prefix` or `replace_prefix`, its query with `keep_query`, \
+    or its host with `scheme` or `www`";
 const REWRITE_REMEDY: &str = "remove it, because `replace_prefix` keeps the rest of the path, and every rewrite keeps the query";
 const HEADER_REMEDY: &str =
     "pass the client's address, host and scheme with `forwarded`, or use a `raw` line";

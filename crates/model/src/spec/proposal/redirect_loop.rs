@@ -67,7 +67,7 @@ impl Request {
     /// Returns the client's next request after `redirect`, or `None` if that request may not reach `frontend`.
     fn follow(&self, spec: &Spec, frontend: &Frontend, redirect: &Redirect) -> Option<Self> {
         let url = match redirect.target()? {
-            RedirectTarget::Fixed(url) => url.to_owned(),
+            RedirectTarget::Fixed(url) | RedirectTarget::WithQuery(url) => url.to_owned(),
             RedirectTarget::WithPath {
                 prefix,
                 skipped_bytes,

@@ -183,6 +183,10 @@ impl Validator<'_> {
             let message = "there is no prefix to replace: set `path_prefix`";
             self.error(format!("{path}.replace_prefix"), message);
         }
+        if redirect.keep_query && redirect.location.is_none() {
+            let message = "only `location` drops the query: remove `keep_query`";
+            self.error(format!("{path}.keep_query"), message);
+        }
         let hosts = redirect.conditions().hosts();
         let has_subdomains = hosts.is_empty() || hosts.iter().any(|host| host.starts_with('*'));
         if redirect.www == Some(Www::Add) && has_subdomains {

@@ -40,6 +40,11 @@ fn common_settings_are_valid() {
 fn each_error_has_path_and_remedy() {
     for (fields, relative_path, message_fragment) in [
         ("log: {}", ".log", "set `target`"),
+        (
+            "redirects: [{prefix: /a, keep_query: true}]",
+            ".redirects[0].keep_query",
+            "remove `keep_query`",
+        ),
         ("log: {target: x}", ".log.target", "/dev/log"),
         (
             "log: {target: /x, facility: local9}",
