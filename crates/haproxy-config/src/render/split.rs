@@ -13,7 +13,7 @@
 //! all of them draw as the last route does. By cookie, the last route for which the client has a cookie decides. Each route
 //! copies that value to its own cookie, so that clients keep their side when routes join or leave the group.
 
-use hafleet_model::spec::{Frontend, Route, ShareBy};
+use hafleet_model::spec::{Frontend, Route, SameSite, ShareBy};
 
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
@@ -31,6 +31,7 @@ pub(super) struct Split {
     /// The IDs of the group's routes, whose cookies the first route reads for all. Empty for the other routes.
     group_cookies: Vec<String>,
     by: ShareBy,
+    same_site: SameSite,
     can_skip: bool,
 }
 
@@ -107,6 +108,7 @@ impl Split {
             group_id: last.map(|(_, last)| route_id(frontend, last)),
             group_cookies,
             by: route.share_by,
+            same_site: route.same_site.unwrap_or_default(),
             can_skip: route.share.is_some(),
         })
     }
@@ -173,7 +175,14 @@ impl Split {
         }
 
         if self.by == ShareBy::Cookie {
-            let set_cookie = format!("{cookie}=%[{new_cookie}]; Path=/; HttpOnly; SameSite=Lax");
+            let same_site = match self.same_site {
+                SameSite::Strict => "Strict",
+                SameSite::Lax => "Lax",
+                // Browsers reject `SameSite=None` without `Secure`.
+                SameSite::None => "None; Secure",
+            };
+            let set_cookie =
+                format!("{cookie}=%[{new_cookie}]; Path=/; HttpOnly; SameSite={same_site}");
             // A shared cache must not give one client's cookie to others.
             for (header, value) in [
                 ("Set-Cookie", set_cookie.as_str()),

@@ -278,3 +278,25 @@ fn client_keeps_its_side_while_splits_are_added_changed_and_removed() {
         assert_eq!(traces[0][0].backend.as_deref(), Some("b"));
     });
 }
+
+#[test]
+fn split_cookie_has_the_configured_same_site() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let routes = [
+            ("/default", "split: {b: 1}, share_by: cookie"),
+            (
+                "/strict",
+                "split: {b: 1}, share_by: cookie, same_site: strict",
+            ),
+            ("/none", "split: {b: 1}, share_by: cookie, same_site: none"),
+        ];
+        let backends = echo_backends(&[("b", "")]).await;
+        apply(&mut proxy, &split_spec(&routes, &backends), 1).await;
+        for ((path, _), expected) in routes.iter().zip(["Lax", "Strict", "None; Secure"]) {
+            let cookie = &get(&format!("a{path}"), &[]).await.headers["set-cookie"];
+            let expected = format!("=b; Path=/; HttpOnly; SameSite={expected}");
+            assert!(cookie.ends_with(&expected), "{cookie}");
+        }
+    });
+}

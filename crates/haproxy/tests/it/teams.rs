@@ -185,7 +185,7 @@ fn any_part(port: u16) -> impl Strategy<Value = Value> {
         json!({"backend": "shop.app", "headers": {"connection": null}, "share": 100}),
         json!({"backend": "api"}),
         json!({"split": {"shop.app": 1, "api": 1}}),
-        json!({"split": {"shop.app": 1}, "share_by": "cookie"}),
+        json!({"split": {"shop.app": 1}, "share_by": "cookie", "same_site": "none"}),
         json!({"backend": "shop.app", "share": 50, "share_by": "cookie"}),
         json!({"respond": {"status": 418, "body": HOSTILE_TEXT}}),
         json!({"backend": "shop.app", "replace_path": "/private"}),

@@ -309,7 +309,10 @@ const FIELDS_0_5: &[&str] = &[
     ".teams[].quotas.rate_limits",
 ];
 
-const FIELDS_0_6: &[&str] = &[".frontends[].redirects[].keep_query"];
+const FIELDS_0_6: &[&str] = &[
+    ".frontends[].routes[].same_site",
+    ".frontends[].redirects[].keep_query",
+];
 
 /// The fields that specs had earlier, but parts only since 0.5.0.
 const PART_FIELDS_0_5: &[&str] = &[".routes[].networks", ".routes[].share_by", ".routes[].sni"];

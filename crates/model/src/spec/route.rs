@@ -27,6 +27,9 @@ with_policy! {
         /// The method of splitting traffic for `share` and `split`.
         #[serde(default, skip_serializing_if = "ShareBy::is_default")]
         pub share_by: ShareBy,
+        /// The `SameSite` attribute of the cookie that `share_by: cookie` sets. Defaults to `lax`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub same_site: Option<SameSite>,
         /// The name of the backend that receives matching requests. Set exactly one of `backend`, `split` and `respond`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schemars(with = "String")]
@@ -262,6 +265,19 @@ impl ShareBy {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// The cross-site requests in which browsers send a cookie.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SameSite {
+    /// No cross-site requests.
+    Strict,
+    /// Only top-level navigations, such as following a link.
+    #[default]
+    Lax,
+    /// All requests, such as those of an embedded frame. The cookie is also `Secure`, so clients need HTTPS.
+    None,
 }
 
 with_conditions! {

@@ -11,8 +11,8 @@ use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
 use super::variable_warnings::variable_warnings;
 use super::{
-    Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, RateLimit, Route, ShareBy,
-    Spec,
+    Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, RateLimit, Route, SameSite,
+    ShareBy, Spec,
 };
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
@@ -221,7 +221,7 @@ fn session_warnings(spec: &Spec) -> Vec<Diagnostic> {
 }
 
 /// Warns about routes whose `share` applies to the requests that an earlier `share` has left, instead of to all.
-/// Also warns about routes that lack a `share`, and therefore never match.
+/// Also warns about routes that lack a `share`, and therefore never match, and about cookies that browsers would reject.
 fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnostic> {
     let mut earlier: Vec<(&Route, Conditions<'_>)> = Vec::new();
     let mut warnings = Vec::new();
@@ -230,6 +230,13 @@ fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnos
             warnings.push(Diagnostic::new(
                 format!("frontends[{frontend_index}].routes[{index}].share_by"),
                 "this route never matches: set `share`, or remove the route",
+            ));
+        }
+        if route.same_site == Some(SameSite::None) && !may_serve_https(frontend) {
+            warnings.push(Diagnostic::new(
+                format!("frontends[{frontend_index}].routes[{index}].same_site"),
+                "browsers accept a cookie with `none` only over HTTPS: add a TLS bind, list the proxy that terminates TLS \
+                 in `forwarded.trusted`, or use `lax`",
             ));
         }
         // A share of 100 evidently means all remaining requests.
@@ -254,6 +261,12 @@ fn share_warnings((frontend_index, frontend): (usize, &Frontend)) -> Vec<Diagnos
         }
     }
     warnings
+}
+
+fn may_serve_https(frontend: &Frontend) -> bool {
+    let mut binds = frontend.binds.iter();
+    binds.any(|bind| bind.tls.is_some() || bind.accept_proxy)
+        || (frontend.forwarded.as_ref()).is_some_and(|forwarded| !forwarded.trusted.is_empty())
 }
 
 /// Returns the backends that get the requests which the `share` of the route at `index` does not take.
@@ -456,6 +469,32 @@ backends: [{name: app}]";
 frontends: [{{name: web, binds: [{{port: 80}}], request_headers: {{set: {{{header}: b}}}}, routes: [{{{condition}, backend: app}}]}}]
 backends: [{{name: app, request_headers: {{set: {{Host: c}}}}}}]
 {teams}"
+            );
+            let found = warnings(&load(&text).unwrap().spec);
+            assert_eq!(found.len(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn cross_site_cookie_without_https_causes_a_warning() {
+        for (same_site, fields, expected) in [
+            ("none", "binds: [{port: 80}]", 1),
+            ("strict", "binds: [{port: 80}]", 0),
+            (
+                "none",
+                "binds: [{port: 443, tls: {certificates: [a.pem]}}]",
+                0,
+            ),
+            (
+                "none",
+                "binds: [{port: 80}], forwarded: {trusted: [10.0.0.1]}",
+                0,
+            ),
+        ] {
+            let text = format!(
+                "version: 1
+frontends: [{{name: web, {fields}, routes: [{{share: 5, share_by: cookie, same_site: {same_site}, backend: app}}]}}]
+backends: [{{name: app}}]"
             );
             let found = warnings(&load(&text).unwrap().spec);
             assert_eq!(found.len(), expected, "{text}");

@@ -455,7 +455,7 @@ fn part_schema_has_only_reviewed_fields() {
         "RateLimit: by cookies count_rejected except_headers except_hosts except_networks except_paths header headers host hosts methods networks path path_prefix path_regex path_suffix per query requests scope",
         "Redirect: code cookies except_headers except_hosts except_networks except_paths headers host hosts keep_query location methods networks path path_prefix path_regex path_suffix prefix query replace_prefix scheme www",
         "Retries: budget count on",
-        "Route: backend cookies cors except_headers except_hosts except_networks except_paths headers host hosts hsts methods networks path path_prefix path_regex path_suffix query rate_limits replace_path replace_prefix request_headers respond response_headers share share_by sni split strip_prefix",
+        "Route: backend cookies cors except_headers except_hosts except_networks except_paths headers host hosts hsts methods networks path path_prefix path_regex path_suffix query rate_limits replace_path replace_prefix request_headers respond response_headers same_site share share_by sni split strip_prefix",
         "RouteTest: backend from headers method redirect response_headers status to url",
         "Server: address backup check maxconn name port send_proxy send_proxy_v2 tls weight zone",
         "ServerTls: ca server_name verify",

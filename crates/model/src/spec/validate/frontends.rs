@@ -271,6 +271,10 @@ impl Validator<'_> {
                 "mode tcp has no cookies: use `address`",
             );
         }
+        if route.same_site.is_some() && route.share_by != ShareBy::Cookie {
+            let message = "the route sets no cookie: set `share_by: cookie`, or remove `same_site`";
+            self.error(format!("{path}.same_site"), message);
+        }
         if route.split.is_empty() {
             return;
         }

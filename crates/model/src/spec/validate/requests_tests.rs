@@ -41,6 +41,11 @@ fn each_error_has_path_and_remedy() {
     for (fields, relative_path, message_fragment) in [
         ("log: {}", ".log", "set `target`"),
         (
+            "routes: [{share: 5, same_site: none, backend: app}]",
+            ".routes[0].same_site",
+            "`share_by: cookie`",
+        ),
+        (
             "redirects: [{prefix: /a, keep_query: true}]",
             ".redirects[0].keep_query",
             "remove `keep_query`",
