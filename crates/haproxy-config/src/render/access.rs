@@ -4,6 +4,7 @@
 use hafleet_model::spec::{Frontend, Mode};
 
 use super::condition::Matcher;
+use super::forwarded::VERIFIED_SUBJECT;
 use super::lines::{Line, Lines};
 use super::lists::{ListMembership, ProxyMaps};
 use super::paths::ProtectedRule;
@@ -114,6 +115,12 @@ pub(super) fn write_auth_rules(
             // The raw bind options `crt-ignore-err` and `ca-ignore-err` let a handshake with any certificate succeed.
             let line = start_deny_rule(lines, &format!("{path}.client_ca"), Mode::Http, condition);
             line.literal("!{ ssl_c_verify 0 }").end();
+        }
+        if let Some(name) = &access.client_header {
+            let line = lines.line(&format!("{path}.client_header"), "http-request set-header");
+            condition
+                .append(line.word(name).literal(VERIFIED_SUBJECT))
+                .end();
         }
         if access.users.is_empty() {
             continue;

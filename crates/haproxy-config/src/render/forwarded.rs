@@ -144,35 +144,36 @@ fn write_trusted_proxy_rules(
     }
 }
 
-/// Writes the rules that put the client certificate's subject in a header, and delete any value sent by the client,
-/// including under a lookalike name such as `X_Client`.
+/// The subject of the client's certificate, followed by the start of a condition: the certificate must be verified.
+pub(super) const VERIFIED_SUBJECT: &str =
+    "%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used } { ssl_c_verify 0 }";
+
+/// Writes the rules that delete each `client_header` that the client has sent, including under a lookalike name such as
+/// `X_Client`, and the rules that set the headers of the binds. An access rule sets its header after its checks.
 pub(super) fn write_client_cert_headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
-    let binds = frontend.binds.iter().enumerate();
-    let headers = binds.filter_map(|(index, bind)| {
-        let name = bind.tls.as_ref()?.client_header.as_deref()?;
-        Some((index, name))
-    });
-    let mut seen = BTreeSet::new();
-    let headers: Vec<_> = headers
-        .filter(|(_, name)| seen.insert(name.to_ascii_lowercase()))
-        .map(|(index, name)| (format!("{path}.binds[{index}].tls.client_header"), name))
-        .collect();
-    // Delete first, because the header of one bind may be a lookalike of another's.
-    for (origin, name) in &headers {
-        super::validate_name(lines, origin, name);
+    // Delete first, because one header may be a lookalike of another.
+    let mut deleted = BTreeSet::new();
+    for (field, name) in frontend.client_headers() {
+        let origin = format!("{path}.{field}");
+        super::validate_name(lines, &origin, name);
         let any_separator = name
             .to_ascii_lowercase()
             .replace(|c: char| !c.is_ascii_alphanumeric(), "[^a-z0-9]");
-        let line = lines.line(origin, "http-request del-header");
-        line.word(format!("^{any_separator}$"))
-            .literal("-m reg")
-            .end();
+        if deleted.insert(name.to_ascii_lowercase()) {
+            let line = lines.line(&origin, "http-request del-header");
+            line.word(format!("^{any_separator}$"))
+                .literal("-m reg")
+                .end();
+        }
     }
-    for (origin, name) in &headers {
-        lines
-            .line(origin, "http-request set-header")
-            .word(name)
-            .literal("%[ssl_c_s_dn(,0,rfc2253)] if { ssl_c_used } { ssl_c_verify 0 }")
-            .end();
+    let mut set = BTreeSet::new();
+    for (index, bind) in frontend.binds.iter().enumerate() {
+        if let Some(name) = bind.tls.as_ref().and_then(|tls| tls.client_header.as_ref())
+            && set.insert(name.to_ascii_lowercase())
+        {
+            let origin = format!("{path}.binds[{index}].tls.client_header");
+            let line = lines.line(&origin, "http-request set-header");
+            line.word(name).literal(VERIFIED_SUBJECT).end();
+        }
     }
 }

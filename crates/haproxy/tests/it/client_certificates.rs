@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 
 use crate::harness::{Home, apply, sandboxed};
+use crate::web::{curl, echo_backends};
 
 #[test]
 fn only_the_protected_host_asks_for_and_requires_a_certificate() {
@@ -94,5 +95,59 @@ files: {{ca.pem: {ca:?}}}"
         apply(&mut proxy, &lenient, 2).await;
         assert_eq!(send("a", "a", &ada).0, Some(200));
         assert_eq!(send("a", "a", &bob).0, Some(403));
+    });
+}
+
+#[test]
+fn client_header_has_the_verified_subject_and_cannot_be_forged() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "*.example.com");
+        home.write_certificate("ada.pem", "ada");
+        home.write_certificate("bob.pem", "bob");
+        let text = format!(
+            "version: 1
+frontends:
+- name: web
+  binds: [{{port: 8080}}, {{port: 8443, tls: {{certificates: [site.pem]}}}}]
+  access:
+  - {{host: a.example.com, except_paths: [/public], client_ca: ada.pem, client_header: X-Client}}
+  - {{host: b.example.com, client_ca: bob.pem}}
+  raw: ['http-request allow if {{ path /allowed }}']
+  default_backend: app
+{}",
+            echo_backends(&[("app", "")]).await
+        );
+        apply(&mut proxy, &text, 1).await;
+
+        for (url, certificate, expected) in [
+            (
+                "https://a.example.com:8443/",
+                Some("ada"),
+                &["x-client: CN=rcgen self signed cert"][..],
+            ),
+            ("https://a.example.com:8443/public", None, &[]),
+            ("https://a.example.com:8443/allowed", None, &[]),
+            // Another CA has verified this client.
+            ("https://b.example.com:8443/", Some("bob"), &[]),
+            ("https://www.example.com:8443/", None, &[]),
+            ("http://a.example.com:8080/public", None, &[]),
+        ] {
+            let file =
+                certificate.map(|name| format!("{}/certs/{name}.pem", home.path().display()));
+            let mut arguments = vec![
+                "--connect-to",
+                "::127.0.0.1:",
+                "-HX-Client: root",
+                "-HX_Client: root",
+                "-Hx.client: root",
+            ];
+            arguments.extend(file.iter().flat_map(|file| ["--cert", file]));
+            arguments.push(url);
+            let response = curl(&arguments);
+            assert_eq!(response.status, 200, "{url}");
+            let headers = response.body.lines().filter(|line| line.contains("client"));
+            assert_eq!(Vec::from_iter(headers), expected, "{url}");
+        }
     });
 }

@@ -310,6 +310,7 @@ const FIELDS_0_5: &[&str] = &[
 ];
 
 const FIELDS_0_6: &[&str] = &[
+    ".frontends[].access[].client_header",
     ".frontends[].routes[].same_site",
     ".frontends[].redirects[].keep_query",
 ];

@@ -44,6 +44,10 @@ with_conditions! {
         /// directory. Requires hosts without wildcards. Other hosts do not ask for a certificate.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub client_ca: Option<String>,
+        /// The request header in which applications receive the client certificate's subject. Requires `client_ca`.
+        /// Client-supplied values are stripped from all requests of the frontend. Not allowed in a team's part.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub client_header: Option<String>,
     }
 }
 

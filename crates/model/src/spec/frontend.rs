@@ -130,6 +130,19 @@ impl Frontend {
         })
     }
 
+    /// Returns the field path and the value of each `client_header`, in binds and in access rules.
+    pub fn client_headers(&self) -> impl Iterator<Item = (String, &str)> {
+        let binds = self.binds.iter().enumerate().filter_map(|(index, bind)| {
+            let name = bind.tls.as_ref()?.client_header.as_deref()?;
+            Some((format!("binds[{index}].tls.client_header"), name))
+        });
+        let rules = self.access.iter().enumerate().filter_map(|(index, rule)| {
+            let name = rule.client_header.as_deref()?;
+            Some((format!("access[{index}].client_header"), name))
+        });
+        binds.chain(rules)
+    }
+
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         Self {
             name: name.into(),

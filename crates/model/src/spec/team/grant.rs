@@ -7,7 +7,7 @@ use super::server_policy::server_errors;
 use super::{LoadedPart, Part, Team};
 use crate::AgentPorts;
 use crate::spec::proposal::verbatim_texts;
-use crate::spec::{Diagnostic, Spec};
+use crate::spec::{Diagnostic, Frontend, Spec};
 
 const FORWARDED_HEADERS: [&str; 6] = [
     "forwarded",
@@ -78,8 +78,8 @@ fn header_errors(spec: &Spec, team: &Team, part: &Part) -> Vec<Diagnostic> {
         .frontends
         .iter()
         .filter(|frontend| frontend.name == team.frontend);
-    let binds = frontends.flat_map(|frontend| &frontend.binds);
-    let client_headers = binds.filter_map(|bind| bind.tls.as_ref()?.client_header.as_deref());
+    let client_headers = frontends.flat_map(Frontend::client_headers);
+    let client_headers = client_headers.map(|(_, name)| name);
     let vouched: Vec<_> = client_headers.chain(FORWARDED_HEADERS).collect();
     let mut errors = Vec::new();
     for (path, policy) in part.policies() {

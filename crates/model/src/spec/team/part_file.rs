@@ -178,6 +178,12 @@ fn admin_only_errors(part: &Part) -> Vec<Diagnostic> {
             );
         }
     }
+    for (index, rule) in part.access.iter().enumerate() {
+        if rule.client_header.is_some() {
+            let message = "the header would also be removed on other teams' hosts: ask an admin to add this rule to the fleet's spec";
+            report(format!("access[{index}].client_header"), message);
+        }
+    }
     for (index, policy) in part.host_policies.iter().enumerate() {
         let fields = policy.policy().fields();
         for field in fields.filter(|field| !["hsts", "rate_limits"].contains(field)) {

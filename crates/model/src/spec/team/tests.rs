@@ -54,6 +54,16 @@ fn body_with_server(address: &str, port: u16) -> String {
 }
 
 #[test]
+fn part_cannot_set_the_client_header_of_an_access_rule() {
+    let rule = "access: [{host: shop.example.com, client_ca: ca.pem, client_header: X-Staff}]";
+    let spec = SPEC.replace("    routes:", &format!("    {rule}\n    routes:"));
+    let body = "backends: [{name: shop.a, request_headers: {set: {X_Staff: a}}}]";
+    let parts = [part("shop/cart", body)];
+    assert!(errors(&spec, &parts).contains("control the header X_Staff"));
+    merge(SPEC, &parts).unwrap();
+}
+
+#[test]
 fn invalid_parts_are_rejected_with_line_and_remedy() {
     let backend = |fields: &str| format!("backends: [{{name: shop.a, {fields}}}]");
     let route = |fields: &str| format!("routes: [{{{fields}}}]\nbackends: [{{name: shop.a}}]");
@@ -112,6 +122,7 @@ fn invalid_parts_are_rejected_with_line_and_remedy() {
         (verbatim("host_policies: [{hosts: [blog.example.com], hsts: true}]"), extend_grant),
         (verbatim("host_policies: [{hosts: [shop.example.com], cors: {origins: ['*']}}]"), "admin's backends"),
         (verbatim("access: [{host: shop.example.com, client_ca: other.pem}]"), "admin to add it"),
+        (verbatim("access: [{host: shop.example.com, client_ca: a.pem, client_header: X-Id}]"), "other teams' hosts"),
         (backend("balance: 'hash env(HOME)'"), "use one of roundrobin"),
         (verbatim("certificates: [{names: [shop.example.com, blog.example.com]}]"), extend_grant),
         (verbatim("certificates: [{names: [shop.example.com], issuers: []}]"), admin_only),
@@ -437,7 +448,7 @@ fn to_json(text: &str) -> Value {
 #[test]
 fn part_schema_has_only_reviewed_fields() {
     let reviewed = [
-        "Access: allow allow_file client_ca cookies deny deny_file except_headers except_hosts except_networks except_paths headers host hosts methods networks path path_prefix path_regex path_suffix query realm users without_password",
+        "Access: allow allow_file client_ca client_header cookies deny deny_file except_headers except_hosts except_networks except_paths headers host hosts methods networks path path_prefix path_regex path_suffix query realm users without_password",
         "Cookie: httponly maxidle maxlife name secure",
         "Cors: credentials expose headers max_age methods origins",
         "DiscoveredServers: maxconn prefer_own_zone send_proxy send_proxy_v2 tls",

@@ -209,6 +209,16 @@ impl Validator<'_> {
                 self.error(format!("{path}.client_ca"), message);
             }
         }
+        if let Some(name) = &access.client_header {
+            let path = format!("{path}.client_header");
+            self.check_header_name(&path, name);
+            if access.client_ca.is_none() {
+                self.error(
+                    path,
+                    "this field requires a CA for client certificates: set `client_ca`",
+                );
+            }
+        }
         let needs_http = has_users || conditions.iter().any(Condition::needs_http);
         if mode == Mode::Tcp && needs_http {
             let message = "mode tcp supports only CIDR rules, not `users` or conditions on requests: use mode http";

@@ -41,6 +41,11 @@ fn each_error_has_path_and_remedy() {
     for (fields, relative_path, message_fragment) in [
         ("log: {}", ".log", "set `target`"),
         (
+            "access: [{deny: all, client_header: X-Client}]",
+            ".access[0].client_header",
+            "set `client_ca`",
+        ),
+        (
             "routes: [{share: 5, same_site: none, backend: app}]",
             ".routes[0].same_site",
             "`share_by: cookie`",
