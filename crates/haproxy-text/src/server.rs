@@ -51,7 +51,7 @@ impl<'t> Server<'t> {
 }
 
 /// The server options that `add server` accepts, and the number of values that each takes.
-const DYNAMIC_OPTIONS: [(&str, usize); 45] = [
+const DYNAMIC_OPTIONS: [(&str, usize); 46] = [
     ("backup", 0),
     ("ca-file", 1),
     ("check", 0),
@@ -97,6 +97,7 @@ const DYNAMIC_OPTIONS: [(&str, usize); 45] = [
     ("verify", 1),
     ("verifyhost", 1),
     ("weight", 1),
+    ("ws", 1),
 ];
 
 /// Returns the number of values that the option `word` takes, or `None` if `add server` does not accept it.

@@ -11,7 +11,7 @@ use crate::text::parse_socket_address;
 
 const RENDERED_FLAGS: &str = "backup check check-send-proxy check-ssl send-proxy send-proxy-v2 ssl";
 const RENDERED_OPTIONS: &str = "ca-file check-proto check-sni cookie fall init-addr inter maxconn port proto rise \
-    slowstart sni verify verifyhost weight";
+    slowstart sni verify verifyhost weight ws";
 /// The options that have no effect without `check`.
 const CHECK_OPTIONS: &str = "check-proto check-send-proxy check-sni check-ssl fall inter port rise";
 /// The other options without a value, apart from those that start with `no-`, `force-` or `send-proxy`.

@@ -219,6 +219,9 @@ pub(super) fn convert_backend(
     if server_fields.uses_h2 {
         fields.insert("proto".into(), json!("h2"));
     }
+    if server_fields.uses_h1_websockets {
+        fields.insert("websocket_proto".into(), json!("h1"));
+    }
     let mut raw = RawLines::default();
     let mut timeouts = Map::new();
     if !server_fields.shared_options.is_empty() {
@@ -289,6 +292,7 @@ struct ServerFields {
     /// `None` if the `cookie` line is kept as raw text.
     cookie: Option<Value>,
     uses_h2: bool,
+    uses_h1_websockets: bool,
     /// The options without a spec field, which all servers have.
     shared_options: Vec<String>,
     servers: Vec<Value>,
@@ -355,6 +359,9 @@ impl ServerFields {
         if settings.mode() == "http" && servers.iter().all(is_plain) {
             shared_options.retain(|option| option != "proto h2");
         }
+        let uses_h2 = shared_options != first.shared_options;
+        let uses_h1_websockets = uses_h2 && shared_options.iter().any(|option| option == "ws h1");
+        shared_options.retain(|option| !uses_h1_websockets || option != "ws h1");
         let sni_note = servers.iter().any(ParsedServer::may_use_automatic_sni).then(|| {
             "TLS servers without `sni` get no SNI, but HAProxy 3.3 and later send the request's host by default".to_owned()
         });
@@ -362,7 +369,8 @@ impl ServerFields {
             servers: values.collect::<Result<_, _>>()?,
             check,
             cookie: cookie.and_then(|line| cookie_field(&words(line))),
-            uses_h2: shared_options != first.shared_options,
+            uses_h2,
+            uses_h1_websockets,
             shared_options,
             notes: sni_note.into_iter().collect(),
         })

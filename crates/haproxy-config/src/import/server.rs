@@ -19,7 +19,7 @@ const FIELD_OPTIONS: &str =
 const SHARED_FLAGS: &str = "no-ssl-reuse no-tls-tickets tfo";
 const SHARED_OPTIONS: &str = "alpn check-alpn check-proto ciphers ciphersuites downinter error-limit fastinter \
     init-addr max-reuse maxqueue minconn observe on-error on-marked-down on-marked-up pool-low-conn pool-max-conn \
-    pool-purge-delay proto proxy-v2-options resolve-opts resolve-prefer resolvers sni ssl-max-ver ssl-min-ver";
+    pool-purge-delay proto proxy-v2-options resolve-opts resolve-prefer resolvers sni ssl-max-ver ssl-min-ver ws";
 
 /// hafleet renders this option for each host name, so that HAProxy starts even if the name does not resolve.
 const INIT_ADDR: &str = "init-addr last,libc,none";

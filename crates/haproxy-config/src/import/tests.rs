@@ -420,6 +420,27 @@ fn proto_sockets_and_unchecked_servers_become_fields() {
 }
 
 #[test]
+fn websocket_protocol_becomes_a_field_together_with_proto() {
+    for (options, fields) in [
+        (
+            "ws h1 proto h2",
+            json!({"proto": "h2", "websocket_proto": "h1"}),
+        ),
+        (
+            "proto h2 ws h2",
+            json!({"proto": "h2", "raw": ["default-server ws h2"]}),
+        ),
+        ("ws h1", json!({"raw": ["default-server ws h1"]})),
+    ] {
+        let import = imported_backend("", &format!("server a 192.0.2.1:80 {options}"));
+        let mut expected = fields;
+        expected["name"] = json!("app");
+        expected["servers"] = json!([{"name": "a", "address": "192.0.2.1", "port": 80}]);
+        assert_eq!(import.spec["backends"][0], expected, "{import:#?}");
+    }
+}
+
+#[test]
 fn server_verification_follows_the_global_default() {
     let import = imported(&format!(
         "global\n ssl-server-verify none\n{DEFAULTS}backend app\n server a 192.0.2.1:443 ssl sni str(a)\n"

@@ -160,6 +160,7 @@ pub(super) fn write_backend(
         backend: backend.name.as_str().into(),
         mode: backend.mode,
         proto: backend.proto,
+        websocket_proto: backend.websocket_proto,
         automatic_sni: context.platform.automatic_sni,
         health_check: backend.health_check.clone(),
         has_cookie: has_cookie(backend),

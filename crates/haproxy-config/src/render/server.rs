@@ -11,6 +11,7 @@ use std::time::Duration;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{
     HealthCheck, HealthCheckType, Mode, Proto, Server, ServerLimit, ServerTls, TimeSpan,
+    WebSocketProto,
 };
 
 use super::lines::{Line, Lines, ServerLine};
@@ -129,6 +130,7 @@ pub(super) struct ServerSettings {
     pub(super) backend: Arc<str>,
     pub(super) mode: Mode,
     pub(super) proto: Option<Proto>,
+    pub(super) websocket_proto: Option<WebSocketProto>,
     pub(super) automatic_sni: AutomaticSni,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) has_cookie: bool,
@@ -331,6 +333,10 @@ fn append_protocol_options<'l>(
         (Some(Proto::H2), None) => line.literal("proto h2"),
         (None, _) => line,
     }
+    .flag(
+        "ws h1",
+        settings.websocket_proto == Some(WebSocketProto::H1),
+    )
 }
 
 /// Appends the options that eject a server, and that close its connections when it goes down.

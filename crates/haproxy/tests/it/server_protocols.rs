@@ -78,6 +78,55 @@ backends:
 }
 
 #[test]
+fn websockets_use_http2_unless_the_backend_selects_http1() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
+        // The frontend `origin` accepts both HTTP versions, and responds with the one that it has received.
+        let spec = |field: &str, server: &str| {
+            format!(
+                r#"version: 1
+frontends:
+- {{name: web, binds: [{{port: 8080}}], routes: [{{path_prefix: /clear, backend: clear}}], default_backend: tls}}
+- name: origin
+  binds: [{{port: 9000}}, {{port: 9443, tls: {{certificates: [site.pem]}}}}]
+  raw: ['http-request return status 400 hdr x-version %[req.ver]']
+backends:
+- {{name: clear, proto: h2, servers: [{{name: {server}, address: 127.0.0.1, port: 9000}}], {field}}}
+- {{name: tls, proto: h2, servers: [{{name: {server}, address: 127.0.0.1, port: 9443, tls: {{verify: false}}}}], {field}}}
+"#
+            )
+        };
+        let upgrade = [
+            "-HConnection: Upgrade",
+            "-HUpgrade: websocket",
+            "-HSec-WebSocket-Version: 13",
+            "-HSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
+        ];
+        for (sequence, field, server, expected) in [
+            (1, "", "a", "2.0"),
+            (2, "websocket_proto: h1", "a", "1.1"),
+            (3, "websocket_proto: h1", "added", "1.1"),
+        ] {
+            let applied = apply(&mut proxy, &spec(field, server), sequence).await;
+            assert!(
+                server == "a" || applied.change == ApplyMethod::Runtime,
+                "{applied:?}"
+            );
+            for url in [format!("{WEB}/clear"), format!("{WEB}/tls")] {
+                assert_eq!(curl(&[&url]).header("x-version"), Some("2.0"), "{url}");
+                let response = curl(&[&upgrade[..], &[&url]].concat());
+                assert_eq!(
+                    response.header("x-version"),
+                    Some(expected),
+                    "{url} {server}: {response:?}"
+                );
+            }
+        }
+    });
+}
+
+#[test]
 fn grpc_check_requires_serving_and_http_check_sends_literal_headers() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;

@@ -310,9 +310,10 @@ const FIELDS_0_5: &[&str] = &[
 ];
 
 const FIELDS_0_6: &[&str] = &[
+    ".backends[].websocket_proto",
     ".frontends[].access[].client_header",
-    ".frontends[].routes[].same_site",
     ".frontends[].redirects[].keep_query",
+    ".frontends[].routes[].same_site",
 ];
 
 /// The fields that specs had earlier, but parts only since 0.5.0.

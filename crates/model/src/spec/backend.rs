@@ -37,6 +37,9 @@ with_policy! {
         /// The protocol to use to the servers instead of HTTP/1.1 (`http` mode only). gRPC requires `h2`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub proto: Option<Proto>,
+        /// The protocol for WebSockets, instead of `proto`. Set `h1` unless the servers support WebSockets over HTTP/2.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub websocket_proto: Option<WebSocketProto>,
         /// The active health check. If omitted, all servers count as up.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub health_check: Option<HealthCheck>,
@@ -128,6 +131,7 @@ impl Backend {
             balance: None,
             hash_type: None,
             proto: None,
+            websocket_proto: None,
             health_check: None,
             expected_up: None,
             resilient: None,
@@ -209,6 +213,14 @@ pub enum HashType {
 pub enum Proto {
     /// HTTP/2.
     H2,
+}
+
+/// The HTTP version used to relay WebSockets to servers (`ws`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum WebSocketProto {
+    /// HTTP/1.1, which the servers must accept on the same port.
+    H1,
 }
 
 /// The protocol of a health check.

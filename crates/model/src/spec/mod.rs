@@ -64,6 +64,7 @@ pub use access::{Access, PasswordHash, PasswordHashError, RateKey, RateLimit, Ra
 pub use address::FloatingIp;
 pub use backend::{
     Backend, Cookie, HashType, HealthCheck, HealthCheckType, Proto, Server, ServerTls,
+    WebSocketProto,
 };
 pub use backup::BackupSettings;
 pub use certificate::{

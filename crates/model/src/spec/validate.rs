@@ -280,6 +280,11 @@ impl<'a> Validator<'a> {
             let message = "mode tcp forwards any protocol unchanged, including HTTP/2: remove `proto`, or use mode http";
             self.error(format!("{path}.proto"), message);
         }
+        if backend.websocket_proto.is_some() && backend.proto.is_none() {
+            let message =
+                "h1 is the default without `proto`: set `proto: h2`, or remove `websocket_proto`";
+            self.error(format!("{path}.websocket_proto"), message);
+        }
         self.check_error_pages(path, backend.mode, &backend.error_pages);
         if let Some(cookie) = &backend.cookie {
             self.check_cookie(&format!("{path}.cookie"), backend.mode, cookie);

@@ -19,6 +19,7 @@ use crate::spec::{
     Access, AcmeCertificate, Backend, CertificateKey, Challenge, Conditions, Cookie,
     DiscoveredServers, DnsRecord, DnsSource, ErrorPages, HashType, HealthCheck, HostPolicy, Mode,
     Policy, Proto, Redirect, Retries, Route, RouteTest, Server, Source, TimeSpan, Timeouts,
+    WebSocketProto,
 };
 
 crate::serde_as_text!(PartId);
@@ -260,6 +261,9 @@ with_policy! {
         /// The protocol for connections to the servers. Defaults to HTTP/1.1. gRPC requires `h2`.
         #[serde(default)]
         pub proto: Option<Proto>,
+        /// The protocol for WebSockets, instead of `proto`. Set `h1` unless the servers support WebSockets over HTTP/2.
+        #[serde(default)]
+        pub websocket_proto: Option<WebSocketProto>,
         /// The active health check. If omitted, all servers count as up.
         #[serde(default)]
         pub health_check: Option<HealthCheck>,
@@ -328,6 +332,7 @@ impl PartBackend {
             balance: self.balance.clone(),
             hash_type: self.hash_type,
             proto: self.proto,
+            websocket_proto: self.websocket_proto,
             health_check: self.health_check.clone(),
             resilient: Some(self.resilient),
             retries: self.retries.clone(),
