@@ -1,4 +1,4 @@
-//! Infers what Lua scripts may do with maps and ACL lists, from the text of the scripts.
+//! Infers what Lua scripts may do with maps, ACL lists and servers, from the text of the scripts.
 //!
 //! If a script may read a file, changing the file needs a reload, because the script keeps the old content in memory.
 //! If a script may write to a map or list, the agent must not revert those entries as configuration drift. When the
@@ -16,12 +16,15 @@ const LOCATORS: [&str; 3] = [MAPS_DIR_VAR, "getinfo", "searchpath"];
 const READERS: [&str; 5] = ["io", "dofile", "loadfile", "Map", "get_patref"];
 /// The Lua identifiers that change the entries of a map or ACL list.
 const WRITERS: [&str; 5] = ["set_map", "del_map", "add_acl", "del_acl", "get_patref"];
+/// The fields of Lua's `core` through which a script can find servers. `frontends` includes `listen` sections.
+const PROXY_LISTS: [&str; 3] = ["backends", "frontends", "proxies"];
 
 /// The combined access of all scripts that a configuration loads.
 #[derive(Debug, Default)]
 pub(super) struct LuaAccess {
     pub(super) may_read: bool,
     pub(super) may_write: bool,
+    pub(super) may_list_servers: bool,
     /// The source text that may build a path: the rest of the line after each use of one of the [`LOCATORS`].
     paths: BTreeSet<String>,
     /// Whether a script may use a path that is not in `paths`.
@@ -45,12 +48,14 @@ impl LuaAccess {
         let mut access = Self {
             may_read: has_unknown_script,
             may_write: has_unknown_script,
+            may_list_servers: has_unknown_script,
             paths: BTreeSet::new(),
             has_unknown_paths: has_unknown_script,
         };
         for script in scripts {
             access.may_read |= READERS.iter().any(|name| has_identifier(script, name));
             access.may_write |= WRITERS.iter().any(|name| has_identifier(script, name));
+            access.may_list_servers |= PROXY_LISTS.iter().any(|name| has_identifier(script, name));
             access.add_paths(script, names);
         }
         // The configuration can pass a path as an argument or in an environment variable.
@@ -146,5 +151,19 @@ mod tests {
             assert_eq!(describe(load_line, script), expected, "{script}");
         }
         assert!(LuaAccess::infer("listen lua\n", &[], std::iter::empty()).is_none());
+    }
+
+    #[test]
+    fn script_may_list_servers_if_it_names_a_proxy_list_or_is_unknown() {
+        let load = format!("lua-load \"{}\"", spec_file_path("s.lua"));
+        for (load_line, script, expected) in [
+            (load.as_str(), "core.backends.sso.servers", true),
+            (&load, "local all = core['proxies']", true),
+            (&load, "txn.f:nbsrv(my_backends[1])", false),
+            ("lua-load /etc/haproxy/local.lua", "", true),
+        ] {
+            let access = LuaAccess::infer(load_line, &[], [script].into_iter()).unwrap();
+            assert_eq!(access.may_list_servers, expected, "{script}");
+        }
     }
 }

@@ -135,10 +135,19 @@ impl RenderedConfig {
     /// Returns whether a Lua script might read files. This matters for map and ACL files: a script that has read such a
     /// file does not see later changes that are made through the Runtime API.
     pub fn may_lua_read_files(&self) -> bool {
+        self.lua_access().is_some_and(|lua| lua.may_read)
+    }
+
+    /// Returns whether a Lua script might look up the servers of a backend.
+    pub fn may_lua_list_servers(&self) -> bool {
+        self.lua_access().is_some_and(|lua| lua.may_list_servers)
+    }
+
+    fn lua_access(&self) -> Option<LuaAccess> {
         // Every file that is not known to be data may be a script.
         let scripts = self.spec_files.iter().filter(|file| !file.is_data());
         let scripts = scripts.map(|file| &**file.text());
-        LuaAccess::infer(&self.body_without_servers, &[], scripts).is_some_and(|lua| lua.may_read)
+        LuaAccess::infer(&self.body_without_servers, &[], scripts)
     }
 
     pub fn file_names(&self) -> impl Iterator<Item = &str> {

@@ -61,6 +61,10 @@ pub(crate) fn plan_incrementally(
             }
         }
     }
+    // Only the full plan knows the running version, which decides whether the script would see the change.
+    if builder.changes_servers_for_lua(desired) {
+        return None;
+    }
     if previous.maps() != desired.maps() {
         let running_maps = previous.maps().iter().filter_map(|map| {
             let (id, entries) = (map_ids.get(&map.name)?.clone(), map.entries.clone());

@@ -36,6 +36,10 @@ pub use step::{MapRef, ServerRef, Step};
 /// `add server` too, but only as an experimental command.
 pub const DYNAMIC_SERVERS: Version = Version::new(2, 6, 0);
 
+/// The first HAProxy version whose Lua API follows runtime changes to the set of servers. Older versions list the servers
+/// once, at startup: a script misses an added server, and can crash HAProxy by using a deleted one.
+const LUA_SEES_DYNAMIC_SERVERS: Version = Version::new(2, 8, 0);
+
 /// The maximum number of servers that one plan adds or removes at runtime. The Runtime API handles only a few thousand
 /// per second, so a reload is faster for larger changes.
 const MAX_RUNTIME_SERVER_CHANGES: usize = 10_000;
@@ -207,6 +211,21 @@ impl PlanBuilder {
         self.steps.extend(servers);
     }
 
+    /// Returns whether the steps add or remove a server that a Lua script of `config` may look up.
+    fn changes_servers_for_lua(&self, config: &RenderedConfig) -> bool {
+        self.steps.iter().any(Step::adds_or_removes_server) && config.may_lua_list_servers()
+    }
+
+    /// Requires a reload if the steps would leave a Lua script of `config` with an outdated list of servers.
+    fn check_lua(&self, version: Version, config: &RenderedConfig) -> Result<(), String> {
+        if version < LUA_SEES_DYNAMIC_SERVERS && self.changes_servers_for_lua(config) {
+            return Err(format!(
+                "a Lua script may list servers, and would not see them added or removed at runtime in HAProxy {version}"
+            ));
+        }
+        Ok(())
+    }
+
     /// Orders the steps so that all new servers and backends exist before traffic is routed to them, and drains and
     /// removals come last. Returns a reload reason if a step cannot be expressed as a Runtime API command.
     fn sorted_and_validated(mut self) -> Result<Self, String> {
@@ -240,9 +259,8 @@ impl PlanBuilder {
 
     /// Builds the plan. `is_unchanged` means that the desired configuration equals the applied one.
     fn into_plan(self, is_unchanged: bool) -> Plan {
-        let adds_or_removes_server =
-            |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
-        let changed_server_count = self.steps.iter().filter(adds_or_removes_server).count();
+        let steps = self.steps.iter();
+        let changed_server_count = steps.filter(|step| step.adds_or_removes_server()).count();
         if changed_server_count > MAX_RUNTIME_SERVER_CHANGES {
             let reason = format!(
                 "{changed_server_count} servers are added or removed, which is faster with a reload"
@@ -311,6 +329,7 @@ fn collect_steps(
     limits::compare(&mut builder, running, desired, is_unchanged)?;
     servers::compare(&mut builder, running, applied, desired)?;
     raw_servers::compare(&mut builder, running, applied, desired)?;
+    builder.check_lua(running.version, desired)?;
     maps::compare(&mut builder, &running.maps, desired.maps(), is_unchanged)?;
     backends::remove(&mut builder, running, applied, desired);
     files::compare(

@@ -67,6 +67,7 @@ pub(super) fn refresh(
             }
         }
         remove_surplus_servers(&mut builder, running, backend, |_| true).ok()?;
+        builder.check_lua(running.version, desired).ok()?;
         Some(builder.sorted_and_validated().ok()?.steps)
     };
     for backend in desired.backends() {

@@ -299,6 +299,10 @@ impl Step {
         }
     }
 
+    pub(super) fn adds_or_removes_server(&self) -> bool {
+        matches!(self, Self::AddServer { .. } | Self::RemoveServer(_))
+    }
+
     /// Returns the category under which the step appears in the summary of a plan.
     pub(super) fn subject(&self) -> &'static str {
         match self {

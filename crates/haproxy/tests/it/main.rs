@@ -40,6 +40,7 @@ mod import_equivalence;
 mod lengths;
 mod logging;
 mod lookup_equivalence;
+mod lua_servers;
 mod maintenance;
 mod new_servers;
 mod policies;
