@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 
 use hafleet_haproxy::Proxy;
+use hafleet_model::spec::{load, warnings};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -158,6 +159,26 @@ fn haproxy_without_pcre_rejects_ambiguous_paths_on_protected_hosts() {
         assert_status("b", "200", ambiguous).await;
         assert_status("a", "403", "/admin /ADMIN/x /%61dmin").await;
         assert_status("a", "200", "/ /a%20b /caf%C3%A9 /.well-known/x").await;
+    });
+}
+
+#[test]
+fn raw_host_guard_covers_its_route_with_the_sample_that_the_warning_names() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let guarded = |sample: &str| {
+            spec(&format!(
+                "routes: [{{host: a.test, backend: echo}}], raw: ['http-request deny if {{ {sample} -i a.test }}']"
+            ))
+        };
+        let found = warnings(&load(&guarded("hdr(host)")).unwrap().spec);
+        let fixed = guarded(found[0].message.split('`').nth(1).unwrap());
+        assert_eq!(warnings(&load(&fixed).unwrap().spec), []);
+        apply(&mut proxy, &fixed, 1).await;
+        for host in ["a.test", "A.test.", "a.test:80", "a.test:", "a.test..:8"] {
+            assert_status(host, "403", "/").await;
+        }
+        assert_status("a.test.example", "200", "/").await;
     });
 }
 

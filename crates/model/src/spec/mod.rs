@@ -35,6 +35,7 @@ mod policy;
 mod positions;
 mod proposal;
 mod publication;
+mod raw_host_warnings;
 mod resilience;
 mod rollout;
 mod rollout_warnings;

@@ -7,6 +7,7 @@ use hafleet_haproxy_text::plain_words;
 use super::certificate_warnings::certificate_warnings;
 use super::kubernetes::kubernetes_warnings;
 use super::message_size::reserve_warning;
+use super::raw_host_warnings::raw_host_warnings;
 use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
 use super::variable_warnings::variable_warnings;
@@ -21,6 +22,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(kubernetes_warnings(spec));
     warnings.extend(json_log_warnings(spec));
     warnings.extend(reserve_warning(spec));
+    warnings.extend(raw_host_warnings(spec));
     warnings.extend(ci_rule_warnings(spec));
     warnings.extend(wildcard_warnings(spec));
     warnings.extend(resilience_warnings(spec));
