@@ -90,6 +90,24 @@ fn new_dns_record_is_noticed_despite_negative_caching() {
 
 #[test]
 #[ignore = "needs root"]
+fn plan_accepts_a_name_that_resolves_to_an_address_in_the_spec() {
+    let acme = AcmeFleet::start(1);
+    let address = acme.fleet.outside_address();
+    acme.knot.set_records("www", &[&format!("A {address}")]);
+    let spec = acme.spec(&["names: [www.example.com]"]);
+    let with_vip = format!("{spec}addresses: [{{ip: {address}}}]\n");
+    let with_bind = spec.replace("node, port: 443", &format!("{address}, port: 443"));
+    for (spec, is_known) in [(spec, false), (with_vip, true), (with_bind, true)] {
+        let file = acme.fleet.scratch().file("planned.yaml", &spec);
+        let planned = acme.fleet.client().run(&["plan", file.to_str().unwrap()]);
+        assert!(planned.stdout.contains("would order"), "{planned}");
+        let has_warning = planned.stdout.contains("not a known address");
+        assert_eq!(has_warning, !is_known, "{planned}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn failing_preflight_prevents_orders_during_the_grace_period() {
     let acme = AcmeFleet::start(1);
     let outside = acme.fleet.outside_address();

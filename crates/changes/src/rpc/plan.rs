@@ -13,7 +13,7 @@ use hafleet_dataplane::RenderedSpec;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::spec::{AcmeDirectory, Challenge, SpecPermission};
+use hafleet_model::spec::{AcmeDirectory, BindAddress, Challenge, Spec, SpecPermission};
 use hafleet_state::Peer;
 use tonic::{Request, Response};
 
@@ -185,7 +185,10 @@ impl Changes {
             let names = entry.names.join(", ");
             let mut description = format!("{} from {ca}, for {names}{reason}", entry.name());
             if permission == SpecPermission::Apply && entry.challenge() == Challenge::Http {
-                let lookups = entry.names.iter().map(|name| self.dns_warning(name));
+                let lookups = entry
+                    .names
+                    .iter()
+                    .map(|name| self.dns_warning(name, &rendered.spec));
                 for warning in join_all(lookups).await.into_iter().flatten() {
                     description = format!("{description}; {warning}");
                 }
@@ -195,9 +198,9 @@ impl Changes {
         descriptions
     }
 
-    /// Returns a warning if the domain `name` does not resolve, or resolves to an address that no node has. A lookup
-    /// that times out causes no warning.
-    async fn dns_warning(&self, name: &str) -> Option<String> {
+    /// Returns a warning if the domain `name` does not resolve, or resolves to an address that the fleet would not
+    /// have with `spec`. A lookup that times out causes no warning.
+    async fn dns_warning(&self, name: &str, spec: &Spec) -> Option<String> {
         let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 80)));
         let resolved: Vec<_> = match lookup.await.ok()? {
             Ok(addresses) => addresses.map(|socket| socket.ip()).collect(),
@@ -209,12 +212,24 @@ impl Changes {
             let public = report.addresses.values().copied();
             public.chain([report.data_address])
         });
-        let node_addresses: BTreeSet<IpAddr> = node_addresses.collect();
+        let floating_ips = view.floating_ips().map(|(address, _)| address);
+        let known = node_addresses.chain(floating_ips);
+        let known: BTreeSet<_> = known.chain(declared_addresses(spec)).collect();
         let unknown_address = resolved
             .into_iter()
-            .find(|address| !node_addresses.contains(address))?;
+            .find(|address| !known.contains(address))?;
         Some(format!(
             "{name} resolves to {unknown_address}, which is not a known address of any node"
         ))
     }
+}
+
+/// Returns the VIPs and the explicit bind addresses of `spec`. No node reports them before the spec is applied.
+fn declared_addresses(spec: &Spec) -> impl Iterator<Item = IpAddr> {
+    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
+    let bound = binds.filter_map(|bind| match bind.address {
+        BindAddress::Ip(address) => Some(address),
+        BindAddress::Any | BindAddress::Node => None,
+    });
+    spec.virtual_routers().map(|(vip, _)| vip).chain(bound)
 }
