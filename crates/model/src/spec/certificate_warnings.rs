@@ -1,6 +1,10 @@
-//! Warnings about ACME certificates that are valid in a spec, but whose orders are likely to fail.
+//! Warnings about ACME certificates that are valid in a spec, but are unlikely to be issued or served.
 
-use super::{AcmeCertificate, Challenge, Diagnostic, Spec, WritableZone, is_in_zone};
+use std::net::IpAddr;
+
+use super::{
+    AcmeCertificate, Challenge, Diagnostic, Spec, WritableZone, canonical_name, is_in_zone,
+};
 
 /// The Let's Encrypt profiles that allow fewer names per certificate than the default profile.
 const SMALL_PROFILES: [&str; 2] = ["tlsserver", "shortlived"];
@@ -15,8 +19,41 @@ pub(super) fn certificate_warnings(spec: &Spec) -> Vec<Diagnostic> {
             warnings.extend(names_covered_by_wildcard(&path, entry));
         }
         warnings.extend(names_without_zone(&path, spec, entry));
+        warnings.extend(unserved_addresses(&path, spec, entry));
     }
     warnings
+}
+
+/// Warns about IP addresses that no bind's default certificate covers. Clients send no SNI for an address (RFC 6066,
+/// section 3), so they always get the default certificate.
+fn unserved_addresses(path: &str, spec: &Spec, entry: &AcmeCertificate) -> Vec<Diagnostic> {
+    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
+    let lists = binds.filter_map(|bind| Some((bind, &bind.tls.as_ref()?.certificates)));
+    let is_listed =
+        || (lists.clone()).any(|(_, list)| list.iter().any(|name| name == entry.name()));
+    let is_served = |address: &str| {
+        // A raw certificate precedes the listed ones.
+        let lists = lists
+            .clone()
+            .filter(|(bind, _)| !bind.has_raw_certificates());
+        let mut defaults = lists.filter_map(|(_, list)| {
+            let first = list.first()?;
+            spec.certificates.iter().find(|other| other.name() == first)
+        });
+        defaults.any(|default| default.request().names.contains(&canonical_name(address)))
+    };
+    let names = entry.names.iter().enumerate();
+    let unserved =
+        names.filter(|(_, name)| name.parse::<IpAddr>().is_ok() && is_listed() && !is_served(name));
+    let warnings = unserved.map(|(index, address)| {
+        let message = format!(
+            "clients that connect to {address} send no SNI, so they get a bind's first certificate instead of this one: \
+             list {:?} first in the bind's `certificates`",
+            entry.name()
+        );
+        Diagnostic::new(format!("{path}[{index}]"), message)
+    });
+    warnings.collect()
 }
 
 fn too_many_names(path: &str, entry: &AcmeCertificate) -> Option<Diagnostic> {
@@ -80,6 +117,40 @@ mod tests {
         let text = format!("version: 1\ndns: {dns}\ncertificates: [{entry}]");
         let warnings = certificate_warnings(&load(&text).unwrap().spec);
         warnings.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn address_must_be_in_the_first_certificate_of_a_bind() {
+        let tls = |list| format!("tls: {{certificates: [{list}]}}");
+        for (binds, is_reported) in [
+            (format!("{{port: 443, {}}}", tls("www, ip")), true),
+            (format!("{{port: 443, {}}}", tls("local.pem, ip")), true),
+            (
+                format!("{{port: 443, raw: [crt /a.pem], {}}}", tls("ip")),
+                true,
+            ),
+            (format!("{{port: 443, {}}}", tls("ip, www")), false),
+            (format!("{{port: 443, {}}}", tls("www")), false),
+            (
+                format!(
+                    "{{port: 443, {}}}, {{port: 444, {}}}",
+                    tls("www, ip"),
+                    tls("ip")
+                ),
+                false,
+            ),
+        ] {
+            let text = format!(
+                "version: 1
+certificates: [{{name: www, names: [a.example]}}, {{name: ip, names: [b.example, 192.0.2.1], profile: shortlived}}]
+frontends: [{{name: web, binds: [{binds}], default_backend: app}}]
+backends: [{{name: app}}]"
+            );
+            let found = certificate_warnings(&load(&text).unwrap().spec);
+            let paths: Vec<_> = found.iter().map(|warning| warning.path.as_str()).collect();
+            let expected = is_reported.then_some("certificates[1].names[1]");
+            assert_eq!(paths, expected.as_slice(), "{binds}");
+        }
     }
 
     #[test]
