@@ -4,6 +4,8 @@
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
+use crate::render::LEGACY_SECURITY_LEVEL;
+
 /// The ciphers of `ELBSecurityPolicy-TLS-1-2-2017-01`, in order of preference.
 const TLS_1_2_2017_CIPHERS: [&str; 12] = [
     "ECDHE-ECDSA-AES128-GCM-SHA256",
@@ -30,9 +32,6 @@ const LEGACY_CIPHERS: [&str; 6] = [
     "AES128-SHA",
     "AES256-SHA",
 ];
-
-/// The cipher string suffix that allows TLS 1.0 and 1.1. OpenSSL rejects those versions at any higher security level.
-const LEGACY_SECURITY_LEVEL: &str = "@SECLEVEL=0";
 
 type BalancerListener<'s> = (&'s LoadBalancer, &'s Listener);
 

@@ -549,6 +549,13 @@ fn wildcard_addresses_and_options_become_binds() {
 }
 
 #[test]
+fn import_never_lowers_the_security_level_of_a_bind() {
+    let import = imported_frontend("", "bind :443 ssl crt /certs/a.pem ssl-min-ver TLSv1.0");
+    let raw = value_at(&import, "/raw").as_str().unwrap();
+    assert!(raw.contains("ssl-min-ver TLSv1.0"), "{}", import.spec);
+}
+
+#[test]
 fn tls_version_spellings_become_limits() {
     let max_1_2 = json!(["ssl-max-ver TLSv1.2"]);
     for (global, own, min_version, raw) in [
@@ -556,7 +563,7 @@ fn tls_version_spellings_become_limits() {
         ("no-tlsv12", "", Some("TLSv1.3"), &Value::Null),
         (
             "ssl-min-ver TLSv1.1",
-            "no-tlsv12",
+            "no-tlsv12 ciphers DEFAULT:@SECLEVEL=0",
             Some("TLSv1.1"),
             &Value::Null,
         ),

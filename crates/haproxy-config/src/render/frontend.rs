@@ -40,6 +40,8 @@ pub(super) struct FrontendContext<'a> {
     pub(super) acme_entries: &'a [AcmeCertificate],
     /// Whether TLS sessions must not be resumed, because hosts verify clients with different CAs.
     pub(super) disables_resumption: bool,
+    /// The cipher list that binds inherit from raw `global` lines.
+    pub(super) default_ciphers: Option<&'a str>,
     pub(super) families: AddressFamilies,
     pub(super) regex_engine: RegexEngine,
     pub(super) defaults: &'a Defaults,
@@ -440,7 +442,7 @@ fn write_bind(
     let line = line.flag("ssl", bind.tls.is_some());
     let line = line.raw_bind_options(path, &bind.raw);
     let line = match &bind.tls {
-        Some(tls) => append_tls_options(line, tls, mode, context, certificates),
+        Some(tls) => append_tls_options(line, (bind, tls), mode, context, certificates),
         None => line,
     };
     line.end();
@@ -453,7 +455,7 @@ pub(super) fn is_ipv6_only(bind: &Bind, address: Ipv6Addr) -> bool {
 
 fn append_tls_options<'l>(
     line: Line<'l>,
-    tls: &BindTls,
+    (bind, tls): (&Bind, &BindTls),
     mode: Mode,
     context: FrontendContext<'_>,
     certificates: &BindCertificates,
@@ -464,11 +466,12 @@ fn append_tls_options<'l>(
         (None, Mode::Http) => "h2,http/1.1".to_owned(),
         (None, Mode::Tcp) => String::new(),
     };
+    let ciphers = super::ciphers::for_bind(bind, tls, context.default_ciphers);
     let line = line
         .option("alpn", Some(alpn).filter(|alpn| !alpn.is_empty()))
         .literal("ssl-min-ver")
         .literal(tls.min_version.as_str())
-        .option("ciphers", tls.ciphers.as_ref());
+        .option("ciphers", ciphers);
     append_client_auth(line, tls, context)
 }
 

@@ -17,6 +17,7 @@ mod backend;
 mod backend_policy;
 mod backend_templates;
 mod capture;
+mod ciphers;
 mod client_certificates;
 mod condition;
 mod connection_limit;
@@ -78,6 +79,7 @@ pub use backend::{RenderedBackend, algorithm};
 pub use capture::{
     CAPTURE_MAP, CAPTURE_RING, CaptureLevel, frontends_without_capture, is_capture_line,
 };
+pub(crate) use ciphers::LEGACY_SECURITY_LEVEL;
 pub(crate) use connection_limit::is_connection_limit_line;
 pub(crate) use early_rules::DELETE_HTTP_UPGRADE_RULE;
 pub use early_rules::{
@@ -557,6 +559,7 @@ fn write_frontends(
         .collect();
     let tls_port = tls_port(spec);
     let disables_resumption = client_certificates::must_disable_resumption(spec);
+    let default_ciphers = ciphers::raw_default(spec);
     let vips = spec.virtual_routers().map(|(address, _)| address).collect();
     for (index, frontend) in spec.frontends.iter().enumerate() {
         let path = format!("frontends[{index}]");
@@ -579,6 +582,7 @@ fn write_frontends(
             serves_acme_challenges: acme::uses_http_challenge(spec),
             acme_entries: &spec.certificates,
             disables_resumption,
+            default_ciphers,
             has_teams: spec.teams.iter().any(|team| team.frontend == frontend.name),
             vips: &vips,
             backends: &backend_names,

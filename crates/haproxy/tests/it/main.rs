@@ -64,6 +64,7 @@ mod spellings;
 mod strip_prefix;
 mod takeover;
 mod teams;
+mod tls_versions;
 mod unresolved_servers;
 mod validation;
 mod web;
