@@ -16,6 +16,39 @@ const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
 #[test]
 #[ignore = "needs root"]
+fn fallback_ca_gets_the_profile_only_if_it_offers_it() {
+    let acme = AcmeFleet::start(1);
+    let rejection = Response::problem(400, "rejectedIdentifier", "forbidden by policy");
+    acme.ca.fail("new-order", rejection);
+    acme.point_at_fleet("shop");
+    // Both CAs offer only the profile `classic`.
+    let shop = TWO_CAS.replace("www", "shop");
+    acme.apply(&[
+        format!("{shop}, profile: classic"),
+        format!("{TWO_CAS}, profile: other"),
+    ]);
+    for (name, at_first, at_second) in [
+        ("shop.example.com", "classic", Some("classic")),
+        (WWW, "other", None),
+    ] {
+        acme.wait_served(name, None);
+        for (ca, expected) in [(&acme.ca, Some(at_first)), (&acme.second_ca, at_second)] {
+            let state = ca.state();
+            let order = state
+                .requests
+                .iter()
+                .find(|request| request.names() == [name]);
+            assert_eq!(
+                order.unwrap().payload["profile"].as_str(),
+                expected,
+                "{name}"
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn changing_key_type_or_names_triggers_a_new_order() {
     let acme = AcmeFleet::start(1);
     // The CA's clock is ahead, and the CA does not backdate certificates. The fleet must accept them anyway.

@@ -12,7 +12,7 @@ use http::Uri;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::caa::{self, CaaContext};
 use crate::error::{AcmeError, AcmeErrorKind, sanitize};
@@ -73,6 +73,8 @@ struct DirectoryMeta {
     terms_of_service: Option<String>,
     /// The domain names that identify the CA in CAA records.
     caa_identities: Option<Vec<String>>,
+    /// The certificate profiles that an order can select, by name.
+    profiles: Option<Map<String, Value>>,
 }
 
 /// The fleet's account at a CA, for display.
@@ -145,6 +147,13 @@ impl CaClient {
             account_url: sanitize(self.session.account_url.as_deref().unwrap_or_default()),
             terms_of_service: terms.map(sanitize),
         }
+    }
+
+    /// Returns whether the CA's directory lists the certificate profile `name`.
+    pub fn offers_profile(&self, name: &str) -> bool {
+        let meta = self.directory.meta.as_ref();
+        let profiles = meta.and_then(|meta| meta.profiles.as_ref());
+        profiles.is_some_and(|profiles| profiles.contains_key(name))
     }
 
     /// Checks that CAA records, as resolved from this node, permit this CA to issue for `names` using `challenge`.

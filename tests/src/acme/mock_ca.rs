@@ -219,7 +219,7 @@ impl CaState {
             "newAccount": url("new-account"),
             "newOrder": url("new-order"),
             "renewalInfo": url("renewal-info"),
-            "meta": {"caaIdentities": [CAA_IDENTITY], "termsOfService": TERMS_URL},
+            "meta": {"caaIdentities": [CAA_IDENTITY], "termsOfService": TERMS_URL, "profiles": {"classic": ""}},
         })
     }
 

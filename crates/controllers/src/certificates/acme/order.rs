@@ -14,7 +14,7 @@ use hafleet_acme::{
 };
 use hafleet_api::Failure;
 use hafleet_model::secrets::{Confidential, MAX_PEM_BYTES};
-use hafleet_model::spec::WritableZone;
+use hafleet_model::spec::{CertificateRequest, WritableZone};
 use hafleet_state::leader_term;
 
 use super::zones::ChallengeZones;
@@ -62,7 +62,7 @@ impl OrderJob {
         replaces: Option<&Confidential>,
         check_caa: bool,
     ) -> Result<OrderOutcome, AcmeError> {
-        let (request, challenge) = (self.task.entry.request(), self.task.entry.challenge());
+        let (request, challenge) = (self.request_for(&self.client), self.task.entry.challenge());
         if check_caa && let Err(error) = self.client.check_caa(&request.names, challenge).await {
             return Ok(OrderOutcome::ForbiddenByCaa(error.message));
         }
@@ -86,6 +86,17 @@ impl OrderJob {
         })
     }
 
+    /// Returns the request to send through `client`. Profile names are specific to a CA, so a fallback CA that lacks the
+    /// entry's profile issues with its default. The first CA always gets the profile, so that it reports a misspelling.
+    fn request_for(&self, client: &CaClient) -> CertificateRequest {
+        let OrderTask { entry, ca, .. } = &self.task;
+        let first = entry.issuers.first();
+        let is_fallback = first.is_some_and(|first| first.directory() != ca.settings.directory);
+        let mut request = entry.request();
+        (request.profile).take_if(|profile| is_fallback && !client.offers_profile(profile));
+        request
+    }
+
     /// Runs the challenges against the CA's staging environment, and fails only if a challenge fails.
     ///
     /// All other errors are ignored, because they do not predict a failure in production. For example, staging may be
@@ -93,7 +104,7 @@ impl OrderJob {
     async fn validate_on_staging(&self, staging: &CaClient) -> Result<(), AcmeError> {
         let validation = async {
             let url = staging
-                .place_order(&self.task.entry.request(), None)
+                .place_order(&self.request_for(staging), None)
                 .await?;
             self.advance(staging, &url, None).await
         };
