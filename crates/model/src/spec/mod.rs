@@ -13,6 +13,7 @@ mod certificate;
 mod certificate_warnings;
 mod condition;
 mod diagnostic;
+mod dns_check_warnings;
 mod examples;
 mod exposure;
 mod failover;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use hafleet_haproxy_text::plain_words;
 
 use super::certificate_warnings::certificate_warnings;
+use super::dns_check_warnings::dns_check_warnings;
 use super::kubernetes::kubernetes_warnings;
 use super::message_size::reserve_warning;
 use super::raw_host_warnings::raw_host_warnings;
@@ -19,6 +20,7 @@ use super::{
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
 pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     let mut warnings = certificate_warnings(spec);
+    warnings.extend(dns_check_warnings(spec));
     warnings.extend(kubernetes_warnings(spec));
     warnings.extend(json_log_warnings(spec));
     warnings.extend(reserve_warning(spec));
