@@ -34,11 +34,16 @@ pub(super) fn has_other_section(text: &str) -> bool {
 }
 
 /// Writes the section. It must follow the top-level `raw`, because HAProxy rejects `localpeer` after a `peers` section.
-pub(super) fn write_section(lines: &mut Lines) {
+pub(super) fn write_section(lines: &mut Lines, platform: HaproxyPlatform) {
     let path = "frontends";
     lines.section(path, "peers").literal(SECTION).end();
     let bind = r#"bind "unix@${HAFLEET_PEER}" mode 600 uid "${HAFLEET_PEER_UID}""#;
     lines.line(path, bind).end();
-    // HAProxy sets this variable to its own peer name, which the user's `peers` sections may rely on.
-    lines.line(path, r#"server "${HAPROXY_LOCALPEER}""#).end();
+    // HAProxy sets this variable to its own peer name, which the user's `peers` sections may rely on. Version 3.2
+    // sets it only after a first parsing pass, which warns about an empty argument but does not use the value.
+    let server = match platform.supports_variable_defaults {
+        true => r#"server "${HAPROXY_LOCALPEER-unset}""#,
+        false => r#"server "${HAPROXY_LOCALPEER}""#,
+    };
+    lines.line(path, server).end();
 }

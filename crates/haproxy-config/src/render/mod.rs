@@ -174,6 +174,7 @@ pub const DYNAMIC_BACKENDS_SINCE: Version = Version::new(3, 4, 4);
 /// The oldest version with which `option use-small-buffers` was tested. The option appeared in 3.4.0.
 const SMALL_BUFFERS_SINCE: Version = Version::new(3, 4, 7);
 const BE2HEX_SINCE: Version = Version::new(2, 5, 0);
+const VARIABLE_DEFAULTS_SINCE: Version = Version::new(2, 5, 0);
 /// The first version whose old process transfers the tables of only one `peers` section.
 const SYNCS_ONE_PEERS_SECTION_SINCE: Version = Version::new(3, 0, 0);
 /// The first version whose `leastconn` can overlook usable servers.
@@ -192,6 +193,8 @@ pub struct HaproxyPlatform {
     pub supports_dynamic_backends: bool,
     /// Whether `option use-small-buffers` exists.
     pub supports_small_buffers: bool,
+    /// Whether an environment variable can have a default, as in `${NAME-default}`.
+    pub supports_variable_defaults: bool,
     /// Whether `leastconn` can fail requests although servers are up: with `option allbackups` after the last primary
     /// server has crashed.
     pub leastconn_overlooks_servers: bool,
@@ -215,6 +218,8 @@ impl HaproxyPlatform {
             supports_dynamic_backends: version
                 .is_some_and(|version| version >= DYNAMIC_BACKENDS_SINCE),
             supports_small_buffers: version.is_some_and(|version| version >= SMALL_BUFFERS_SINCE),
+            supports_variable_defaults: version
+                .is_some_and(|version| version >= VARIABLE_DEFAULTS_SINCE),
             leastconn_overlooks_servers: version
                 .is_some_and(|version| version >= LEASTCONN_OVERLOOKS_SERVERS_SINCE),
             lacks_be2hex: version.is_some_and(|version| version < BE2HEX_SINCE),
@@ -419,7 +424,7 @@ fn render_structured(
         lines.verbatim("raw", no_indent, text);
     }
     if has_local_peer {
-        local_peer::write_section(&mut lines);
+        local_peer::write_section(&mut lines, platform);
     }
     backend_templates.write(&mut lines);
     let mut built = lines.finish().map_err(Diagnostics)?;
