@@ -134,11 +134,9 @@ impl<'a> Matcher<'a> {
             Condition::PathSuffix(suffixes) => append_acl(line, "{ path -m end --", suffixes),
             Condition::PathRegex(regex) => append_acl(line, "{ path -m reg --", [regex]),
             // Some servers accept a method in lower case.
-            Condition::Methods(methods) if self.is_protecting => append_acl(
-                line,
-                "{ method,lower -m str --",
-                methods.iter().map(|method| method.to_ascii_lowercase()),
-            ),
+            Condition::Methods(methods) if self.is_protecting => {
+                append_acl(line, "{ method -i --", any_case_patterns(methods))
+            }
             Condition::Methods(methods) => append_acl(line, "{ method --", methods),
             Condition::Headers(values) => {
                 self.append_values(line, "{", condition, values, header_sample)
@@ -227,6 +225,21 @@ fn write_query_acls(lines: &mut Lines, origin: &str, rule_name: &str, values: &N
             append_value_match(line, value.as_ref()).end();
         }
     }
+}
+
+/// Returns the patterns with which `method -i` matches `methods` in any case. HAProxy compares the standard methods by
+/// number, so each needs a second pattern for its other spellings. `method,lower` would cause a warning in 3.4.
+fn any_case_patterns(methods: &[String]) -> impl Iterator<Item = String> {
+    const STANDARD: &str = "OPTIONS GET HEAD POST PUT DELETE TRACE CONNECT";
+    methods.iter().flat_map(|method| {
+        let standard = STANDARD
+            .split(' ')
+            .find(|name| name.eq_ignore_ascii_case(method));
+        standard
+            .map(str::to_owned)
+            .into_iter()
+            .chain([method.to_ascii_lowercase()])
+    })
 }
 
 /// `req.hdr` splits the header at commas, so it suits only a value that has none.

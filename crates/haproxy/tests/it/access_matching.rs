@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::harness::{Home, apply, sandboxed};
-use crate::web::served_by;
+use crate::web::{curl, served_by};
 
 const WEB: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 8080);
 
@@ -103,6 +103,24 @@ fn encoded_percent_sign_is_ambiguous_only_if_it_starts_an_escape() {
         assert_status("a", "200", ordinary).await;
         let ambiguous = "/a;b%252fc /a;b%25%32Fc /a;b%252%66c /a;b%25%35%43c /a%253Bb /a%23b%2Fc";
         assert_status("a", "403", ambiguous).await;
+    });
+}
+
+#[test]
+fn access_rules_match_their_methods_in_any_case() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let rule = "access: [{methods: [DELETE, put, PROPFIND], deny: all}]";
+        apply(&mut proxy, &spec(rule), 1).await;
+        for (status, methods) in [
+            (403, "DELETE delete Delete PUT put PROPFIND propFind"),
+            (200, "GET get POST DELETES PROPPATCH"),
+        ] {
+            for method in methods.split(' ') {
+                let response = curl(&["-X", method, &format!("http://{WEB}/")]);
+                assert_eq!(response.status, status, "{method}");
+            }
+        }
     });
 }
 

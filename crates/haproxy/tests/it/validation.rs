@@ -47,6 +47,7 @@ fn every_spec_feature_passes_haproxy_check() {
             ", maxconn: 10, timeouts: {client: 1s, http_request: 2s, http_keep_alive: 3s}",
             ", raw: ['http-request deny if { path /x }', 'option forwardfor']",
             ", rate_limits: [{requests: 1, per: 1s}]",
+            ", access: [{methods: [DELETE, PROPFIND], deny: all}]",
             ", redirects: [{prefix: 'https://x/it''s', host: x, code: 307}, {location: /y, path_prefix: /x, code: 303}]",
         ];
         specs.extend(frontend_fields.iter().map(|fields| spec(fields, "")));
