@@ -10,7 +10,7 @@ use crate::harness::{Home, apply, sandboxed};
 use crate::web::{Traffic, curl, served_by};
 
 /// Returns whether the installed HAProxy can act as both HTTP/3 server and client.
-fn supports_http3() -> bool {
+pub(crate) fn supports_http3() -> bool {
     let output = Command::new("haproxy").arg("-vv").output().unwrap();
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = output.split(' ').nth(2).unwrap_or_default();

@@ -22,6 +22,7 @@ mod drift;
 mod drop_syn;
 mod dry_run;
 mod equivalence;
+mod example_warnings;
 mod examples;
 mod failures;
 mod file_drift;
