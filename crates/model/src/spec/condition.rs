@@ -8,7 +8,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::Network;
+use super::{Network, RateLimit, Spec};
 
 /// Defines the struct of a rule, with a field for each [`Condition`] before its own fields.
 ///
@@ -247,6 +247,53 @@ impl<'a> Conditions<'a> {
 impl<'a> FromIterator<Condition<'a>> for Conditions<'a> {
     fn from_iter<I: IntoIterator<Item = Condition<'a>>>(conditions: I) -> Self {
         Self(conditions.into_iter().collect())
+    }
+}
+
+impl Spec {
+    /// Calls `visit` with the field path and the conditions of each route, redirect, access rule and rate limit.
+    pub(super) fn visit_rules(&self, mut visit: impl FnMut(&str, &Conditions<'_>)) {
+        let mut visit_rule = |path: &str, conditions: Conditions<'_>, limits: &[RateLimit]| {
+            visit(path, &conditions);
+            for (index, limit) in limits.iter().enumerate() {
+                visit(&format!("{path}.rate_limits[{index}]"), &limit.conditions());
+            }
+        };
+        for (index, frontend) in self.frontends.iter().enumerate() {
+            let path = format!("frontends[{index}]");
+            visit_rule(&path, Conditions::default(), &frontend.rate_limits);
+            for (index, route) in frontend.routes.iter().enumerate() {
+                visit_rule(
+                    &format!("{path}.routes[{index}]"),
+                    route.conditions(),
+                    &route.rate_limits,
+                );
+            }
+            for (index, policy) in frontend.host_policies.iter().enumerate() {
+                visit_rule(
+                    &format!("{path}.host_policies[{index}]"),
+                    policy.conditions(),
+                    &policy.rate_limits,
+                );
+            }
+            for (index, redirect) in frontend.redirects.iter().enumerate() {
+                visit_rule(
+                    &format!("{path}.redirects[{index}]"),
+                    redirect.conditions(),
+                    &[],
+                );
+            }
+            for (index, access) in frontend.access.iter().enumerate() {
+                visit_rule(&format!("{path}.access[{index}]"), access.conditions(), &[]);
+            }
+        }
+        for (index, backend) in self.backends.iter().enumerate() {
+            visit_rule(
+                &format!("backends[{index}]"),
+                Conditions::default(),
+                &backend.rate_limits,
+            );
+        }
     }
 }
 

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::policy::with_policy;
 use super::{
-    Access, Compression, Conditions, ErrorPages, FixedResponse, Forwarded, Headers, HostPolicy,
-    Mode, RateLimit, Redirect, RequestLog, Route, Spec, Timeouts, switch,
+    Access, Compression, ErrorPages, FixedResponse, Forwarded, Headers, HostPolicy, Mode, Redirect,
+    RequestLog, Route, Spec, Timeouts, switch,
 };
 use crate::ParseValueError;
 
@@ -93,41 +93,6 @@ impl Frontend {
     pub fn backends(&self) -> impl Iterator<Item = &str> {
         let routes = self.routes.iter().flat_map(Route::backends);
         routes.chain(self.default_backend.as_deref())
-    }
-
-    /// Returns the conditions of each rule and host policy, with the name of its list and its index there.
-    pub(super) fn rule_conditions(
-        &self,
-    ) -> impl Iterator<Item = (&'static str, usize, Conditions<'_>)> {
-        let lists: [(_, Vec<_>); 5] = [
-            (
-                "routes",
-                self.routes.iter().map(Route::conditions).collect(),
-            ),
-            (
-                "redirects",
-                self.redirects.iter().map(Redirect::conditions).collect(),
-            ),
-            (
-                "access",
-                self.access.iter().map(Access::conditions).collect(),
-            ),
-            (
-                "rate_limits",
-                self.rate_limits.iter().map(RateLimit::conditions).collect(),
-            ),
-            (
-                "host_policies",
-                self.host_policies
-                    .iter()
-                    .map(HostPolicy::conditions)
-                    .collect(),
-            ),
-        ];
-        lists.into_iter().flat_map(|(list, rules)| {
-            let rules = rules.into_iter().enumerate();
-            rules.map(move |(index, conditions)| (list, index, conditions))
-        })
     }
 
     /// Returns the field path and the value of each `client_header`, in binds and in access rules.

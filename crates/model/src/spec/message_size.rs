@@ -237,17 +237,14 @@ pub(super) fn oversized_texts(spec: &Spec) -> Vec<Diagnostic> {
             format_args!("backends[{index}].health_check"),
         );
     }
-    for (frontend_index, frontend) in spec.frontends.iter().enumerate() {
-        for (list, index, conditions) in frontend.rule_conditions() {
-            for condition in conditions.iter() {
-                let field = condition.field();
-                check(
-                    longest_text(condition),
-                    format_args!("frontends[{frontend_index}].{list}[{index}].{field}"),
-                );
-            }
+    spec.visit_rules(|path, conditions| {
+        for condition in conditions.iter() {
+            check(
+                longest_text(condition),
+                format_args!("{path}.{}", condition.field()),
+            );
         }
-    }
+    });
     errors
 }
 

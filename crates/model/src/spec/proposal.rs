@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{
-    Access, Backend, Diagnostic, Diagnostics, LoadedSpec, NodeAddress, PublishedName, Routing,
-    Spec, SpecFile,
+    Access, Backend, Conditions, Diagnostic, Diagnostics, HostPolicy, LoadedSpec, NodeAddress,
+    PublishedName, RateLimit, Redirect, Route, Routing, Spec, SpecFile,
 };
 
 pub use guards::check_guards;
@@ -90,17 +90,37 @@ pub fn hash_type_warnings(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic
 fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     let frontends = spec.frontends.iter().enumerate();
     frontends.flat_map(|(frontend_index, frontend)| {
-        frontend
-            .rule_conditions()
-            .flat_map(move |(list, index, conditions)| {
-                let hosts = conditions.hosts_by_field();
-                hosts.map(move |(field, host)| {
-                    (
-                        format!("frontends[{frontend_index}].{list}[{index}].{field}"),
-                        host,
-                    )
-                })
-            })
+        let rules = frontend.routes.iter().map(Route::conditions);
+        let routes = hosts_in_list(frontend_index, "routes", rules);
+        let rules = frontend.redirects.iter().map(Redirect::conditions);
+        let redirects = hosts_in_list(frontend_index, "redirects", rules);
+        let rules = frontend.access.iter().map(Access::conditions);
+        let access = hosts_in_list(frontend_index, "access", rules);
+        let rules = frontend.rate_limits.iter().map(RateLimit::conditions);
+        let limits = hosts_in_list(frontend_index, "rate_limits", rules);
+        let rules = frontend.host_policies.iter().map(HostPolicy::conditions);
+        let policies = hosts_in_list(frontend_index, "host_policies", rules);
+        routes
+            .chain(redirects)
+            .chain(access)
+            .chain(limits)
+            .chain(policies)
+    })
+}
+
+fn hosts_in_list<'a>(
+    frontend_index: usize,
+    list_name: &'static str,
+    rules: impl Iterator<Item = Conditions<'a>>,
+) -> impl Iterator<Item = (String, &'a str)> {
+    rules.enumerate().flat_map(move |(index, conditions)| {
+        let hosts = conditions.hosts_by_field();
+        hosts.map(move |(field, host)| {
+            (
+                format!("frontends[{frontend_index}].{list_name}[{index}].{field}"),
+                host,
+            )
+        })
     })
 }
 

@@ -13,8 +13,7 @@ use super::sign_in::ci_warnings::ci_rule_warnings;
 use super::sign_in::scope::wildcard_warnings;
 use super::variable_warnings::variable_warnings;
 use super::{
-    Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, RateLimit, Route, SameSite,
-    ShareBy, Spec,
+    Condition, Conditions, Diagnostic, Frontend, LogFormat, RateKey, Route, SameSite, ShareBy, Spec,
 };
 
 /// Returns the warnings that can be found without contacting a fleet or running HAProxy.
@@ -34,55 +33,10 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(stripped_scheme_warnings(spec));
     warnings.extend(variable_warnings(spec));
     warnings.extend(changed_host_warnings(spec));
-    visit_rules(spec, |path, conditions| {
+    spec.visit_rules(|path, conditions| {
         warnings.extend(literal_asterisk_warnings(path, conditions));
     });
     warnings
-}
-
-/// Calls `visit` with the field path and the conditions of each route, redirect, access rule and rate limit.
-fn visit_rules(spec: &Spec, mut visit: impl FnMut(&str, &Conditions<'_>)) {
-    let mut visit_rule = |path: &str, conditions: Conditions<'_>, limits: &[RateLimit]| {
-        visit(path, &conditions);
-        for (index, limit) in limits.iter().enumerate() {
-            visit(&format!("{path}.rate_limits[{index}]"), &limit.conditions());
-        }
-    };
-    for (index, frontend) in spec.frontends.iter().enumerate() {
-        let path = format!("frontends[{index}]");
-        visit_rule(&path, Conditions::default(), &frontend.rate_limits);
-        for (index, route) in frontend.routes.iter().enumerate() {
-            visit_rule(
-                &format!("{path}.routes[{index}]"),
-                route.conditions(),
-                &route.rate_limits,
-            );
-        }
-        for (index, policy) in frontend.host_policies.iter().enumerate() {
-            visit_rule(
-                &format!("{path}.host_policies[{index}]"),
-                policy.conditions(),
-                &policy.rate_limits,
-            );
-        }
-        for (index, redirect) in frontend.redirects.iter().enumerate() {
-            visit_rule(
-                &format!("{path}.redirects[{index}]"),
-                redirect.conditions(),
-                &[],
-            );
-        }
-        for (index, access) in frontend.access.iter().enumerate() {
-            visit_rule(&format!("{path}.access[{index}]"), access.conditions(), &[]);
-        }
-    }
-    for (index, backend) in spec.backends.iter().enumerate() {
-        visit_rule(
-            &format!("backends[{index}]"),
-            Conditions::default(),
-            &backend.rate_limits,
-        );
-    }
 }
 
 /// Warns about URL paths with a `*` in the rule at `path`. Other proxies read `/admin/*` as a pattern.
