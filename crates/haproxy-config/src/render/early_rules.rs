@@ -26,7 +26,7 @@ pub const USER_AGENT_DENY_RULE: &str = concat!(
 /// The rule that removes an offer to switch to another HTTP version, or to TLS (RFC 2817). If the server accepted, the
 /// connection would become a tunnel, and its later requests would pass no rules. The client continues with HTTP/1.1.
 pub(crate) const DELETE_HTTP_UPGRADE_RULE: &str = "http-request del-header ^(connection|upgrade|http2-settings)$ -m reg \
-    if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9])(h2|http|tls) }";
+    if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9-])(h2|http|tls)([^a-z]|$) }";
 
 /// Renders [`USER_AGENT_MAP`]. Each of the lower-case `texts` is in hexadecimal, as `62-6F-74` for `bot`, so that the
 /// Runtime API receives no outside text.

@@ -65,7 +65,7 @@ fn other_upgrades_open_a_tunnel() {
         let _site = start_site().await;
         let next = Request::new(HOST, "/inside");
         // `kubectl exec`, browsers and `docker attach` use the first three.
-        for protocol in ["SPDY/3.1", "websocket", "tcp", "ssh2"] {
+        for protocol in ["SPDY/3.1", "websocket", "tcp", "ssh2", "httpx", "rpc-tls"] {
             let request = offer(&[protocol.to_owned()]);
             let response = request.upgrade(DENIED, 80, &next).await;
             assert!(
