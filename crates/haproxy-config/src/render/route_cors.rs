@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use hafleet_model::spec::{Cors, Frontend, Route};
 
+use super::aux_files::AuxFiles;
 use super::headers::IS_PREFLIGHT;
 use super::lines::Lines;
 use super::lists::ProxyMaps;
@@ -34,12 +35,14 @@ pub(super) struct RouteCors<'a> {
 }
 
 impl<'a> RouteCors<'a> {
-    /// Adds the map. Returns `None` if there are no such policies, or if raw routes make the target unpredictable.
+    /// Adds the map. It precedes the route maps, so that a target has its entries before a route selects it.
+    ///
+    /// Returns `None` if there are no such policies, or if raw routes make the target unpredictable.
     pub(super) fn new(
         path: &str,
         frontend: &'a Frontend,
         backends: &'a BackendCors<'a>,
-        maps: &mut ProxyMaps<'_>,
+        aux_files: &mut AuxFiles,
     ) -> Option<Self> {
         let routed = frontend.routes.iter().flat_map(|route| {
             policies(route, backends).map(|cors| (routes::target(&frontend.name, route), cors))
@@ -55,10 +58,13 @@ impl<'a> RouteCors<'a> {
         if entries.is_empty() || raw_lines.any(|line| keyword(line) == "use_backend") {
             return None;
         }
+        let mut maps = ProxyMaps::new(&frontend.name);
+        let map = maps.add("cors", entries.into_iter().collect());
+        aux_files.maps.extend(maps.into_maps());
         Some(Self {
-            path: format!("{path}.routes"),
+            path: path.to_owned(),
             backends,
-            map: maps.add("cors", entries.into_iter().collect()),
+            map,
         })
     }
 

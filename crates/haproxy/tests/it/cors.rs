@@ -144,6 +144,28 @@ fn policy_of_one_route_does_not_apply_to_another() {
 }
 
 #[test]
+fn route_with_an_existing_policy_is_added_and_removed_without_a_reload() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let backends = echo_backends(&[("app", ""), ("shared", CORS)]).await;
+        for (sequence, (route, status)) in (1..).zip([
+            ("", 401),
+            ("{path_prefix: /private, backend: shared}", 204),
+            ("", 401),
+        ]) {
+            let spec = format!(
+                "version: 1
+frontends: [{{name: web, binds: [{{port: 8080}}], {PASSWORD}, routes: [{{host: other, backend: app, {CORS}}}, {route}], default_backend: app}}]
+{backends}"
+            );
+            let outcome = apply(&mut proxy, &spec, sequence).await;
+            assert_eq!(outcome.handover, None);
+            assert_eq!(preflight("/private", "PUT", ORIGIN).await.status, status);
+        }
+    });
+}
+
+#[test]
 fn preflight_obeys_address_rules_and_raw_routes() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
