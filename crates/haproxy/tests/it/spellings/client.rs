@@ -56,9 +56,14 @@ impl Request {
         response.unwrap_or_default()
     }
 
-    /// Sends the request, which offers an upgrade. After status 101, sends `next` over HTTP/2 on the same connection and
-    /// returns its response. Otherwise, returns the first status.
-    pub(super) async fn upgrade(&self, from: Ipv4Addr, port: u16, next: &Self) -> Response {
+    /// Sends the request, which offers an upgrade. Unless the server accepts, fails with the status. Otherwise, sends `next`
+    /// over HTTP/2 on the same connection, and returns the accepted protocol and the body of that response.
+    pub(super) async fn upgrade(
+        &self,
+        from: Ipv4Addr,
+        port: u16,
+        next: &Self,
+    ) -> Result<(String, String), u16> {
         let mut stream = connect(from, port).await;
         let text = self.http1_head() + "\r\n";
         stream.write_all(text.as_bytes()).await.unwrap();
@@ -66,13 +71,16 @@ impl Request {
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap().into());
         }
-        match head.split(' ').nth(1).unwrap().parse().unwrap() {
-            101 => next.send_http2(stream).await.unwrap(),
-            status => Response {
-                status,
-                body: String::new(),
-            },
+        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+        if status != 101 {
+            return Err(status);
         }
+        let head = head.to_ascii_lowercase();
+        let protocol = head.lines().find_map(|line| line.strip_prefix("upgrade: "));
+        Ok((
+            protocol.unwrap().to_owned(),
+            next.send_http2(stream).await.unwrap().body,
+        ))
     }
 
     fn http1_head(&self) -> String {

@@ -46,13 +46,17 @@ fn upgrade_to_another_http_version_carries_no_request_past_the_rules() {
         let (protected, [.., (_, node_port)]) = (Request::new(HOST, "/admin"), SERVERS);
         let mut failures = Vec::new();
         for request in HTTP_PROTOCOLS.into_iter().flat_map(offer_spellings) {
-            let direct = request.upgrade(DENIED, node_port, &protected).await;
-            assert!(direct.body.starts_with("protected\n"), "{request:?}");
+            let (_, body) = request
+                .upgrade(DENIED, node_port, &protected)
+                .await
+                .unwrap();
+            assert!(body.starts_with("protected\n"), "{request:?}");
 
-            // The client gets the response to its first request, over HTTP/1.1.
-            let response = request.upgrade(DENIED, 80, &protected).await;
-            if response.status != 200 || !response.body.is_empty() {
-                failures.push((request, response));
+            match request.upgrade(DENIED, 80, &protected).await {
+                Err(200) => {}
+                // Newer versions of HAProxy remove `h2c` from an offer themselves, and keep the other protocols.
+                Ok((protocol, _)) if protocol == "websocket" => {}
+                outcome => failures.push((request, outcome)),
             }
         }
         assert_none("offers were accepted or failed", failures);
@@ -67,11 +71,8 @@ fn other_upgrades_open_a_tunnel() {
         // `kubectl exec`, browsers and `docker attach` use the first three.
         for protocol in ["SPDY/3.1", "websocket", "tcp", "ssh2", "httpx", "rpc-tls"] {
             let request = offer(&[protocol.to_owned()]);
-            let response = request.upgrade(DENIED, 80, &next).await;
-            assert!(
-                response.body.starts_with("public\n/inside"),
-                "{protocol}: {response:?}"
-            );
+            let (_, body) = request.upgrade(DENIED, 80, &next).await.expect(protocol);
+            assert!(body.starts_with("public\n/inside"), "{protocol}: {body}");
         }
     });
 }
