@@ -19,7 +19,7 @@ use super::tls::{OBSOLETE_OPTIONS, TlsContext};
 use super::words::{as_strs, words};
 use super::{SectionName, depends_on_server_order, http_check, may_enable_consistent_hashing};
 use crate::render::{
-    CAPTURE_RING, DELETE_HTTP_UPGRADE_RULE, is_blocklist_line, is_capture_line, is_maintenance_line,
+    CAPTURE_RING, TUNNEL_RULES, is_blocklist_line, is_capture_line, is_maintenance_line,
 };
 use crate::text::{Inheritance, Section};
 
@@ -114,7 +114,7 @@ impl NormalizedSection {
         if is_blocklist_line(&line)
             || is_capture_line(&line)
             || is_maintenance_line(&line)
-            || line == DELETE_HTTP_UPGRADE_RULE
+            || TUNNEL_RULES.contains(&line.as_str())
         {
             return;
         }

@@ -1,5 +1,5 @@
 //! *Early rules* precede the user's rules in a frontend: traffic capture, ACME challenge responses, the blocklist and the
-//! removal of unsafe upgrades.
+//! rules for tunnels.
 //!
 //! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
 
@@ -23,10 +23,15 @@ pub const USER_AGENT_DENY_RULE: &str = concat!(
     r#" { "req.fhdr(user-agent),bytes(0,1024),lower,be2hex(-,1),map_sub('${HAFLEET_MAPS}/user-agents.map')" -m found }"#,
 );
 
-/// The rule that removes an offer to switch to another HTTP version, or to TLS (RFC 2817). If the server accepted, the
-/// connection would become a tunnel, and its later requests would pass no rules. The client continues with HTTP/1.1.
-pub(crate) const DELETE_HTTP_UPGRADE_RULE: &str = "http-request del-header ^(connection|upgrade|http2-settings)$ -m reg \
-    if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9-])(h2|http|tls)([^a-z]|$) }";
+/// The rules that keep later requests out of a tunnel, where they would pass no rules.
+pub(crate) const TUNNEL_RULES: [&str; 2] = [
+    // Remove an offer to switch to another HTTP version, or to TLS (RFC 2817). The client continues with HTTP/1.1.
+    "http-request del-header ^(connection|upgrade|http2-settings)$ -m reg \
+     if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9-])(h2|http|tls)([^a-z]|$) }",
+    // Any 2xx response to `CONNECT` opens a tunnel. With this header, a server that responds to every method closes the
+    // connection afterwards, while a forward proxy keeps the tunnel open.
+    "http-request set-header Connection close if { method CONNECT }",
+];
 
 /// Renders [`USER_AGENT_MAP`]. Each of the lower-case `texts` is in hexadecimal, as `62-6F-74` for `bot`, so that the
 /// Runtime API receives no outside text.
@@ -128,7 +133,7 @@ pub(super) fn write_with_raw_lines(
                 .can_block_user_agents
                 .then_some(USER_AGENT_DENY_RULE),
         );
-        rules.push(DELETE_HTTP_UPGRADE_RULE);
+        rules.extend(TUNNEL_RULES);
     }
     let write_early_rules = |lines: &mut Lines| {
         for rule in &rules {

@@ -81,7 +81,7 @@ pub use capture::{
 };
 pub(crate) use ciphers::LEGACY_SECURITY_LEVEL;
 pub(crate) use connection_limit::is_connection_limit_line;
-pub(crate) use early_rules::DELETE_HTTP_UPGRADE_RULE;
+pub(crate) use early_rules::TUNNEL_RULES;
 pub use early_rules::{
     BLOCKLIST_DENY_RULES, BLOCKLIST_MAP, USER_AGENT_DENY_RULE, USER_AGENT_MAP, is_blocklist_line,
     user_agent_map_text,

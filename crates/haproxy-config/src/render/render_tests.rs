@@ -111,6 +111,7 @@ frontend web
     http-request deny if { "src,map_ip('${HAFLEET_MAPS}/blocks.map')" -m found }
     http-request deny if { "str(any),map_str('${HAFLEET_MAPS}/user-agents.map')" -m found } { "req.fhdr(user-agent),bytes(0,1024),lower,be2hex(-,1),map_sub('${HAFLEET_MAPS}/user-agents.map')" -m found }
     http-request del-header ^(connection|upgrade|http2-settings)$ -m reg if { req.fhdr(upgrade) -i -m reg h2c|(^|[^a-z0-9-])(h2|http|tls)([^a-z]|$) }
+    http-request set-header Connection close if { method CONNECT }
     http-request deny if { path /x }
     http-request set-var(txn.hafleet_host) 'req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.)'
     http-request redirect prefix https://new.example.com/100%% code 301 if { var(txn.hafleet_host) -m str -- old.example.com }
