@@ -77,7 +77,7 @@ def derive_requests(spec: Spec, frontend: Spec) -> Iterator[Request]:
     names = [name.removesuffix(".pem") for name in find(frontend, "host", "certificates")]
     hosts = list(dict.fromkeys([*names, *(f"www.{name}" for name in names), "unknown.test"]))
     base = Request(hosts[0])
-    yield from (base._replace(client=client) for client in [*clients, "::1", *(f"198.18.{n}.{n}" for n in range(1, 31))])
+    yield from (base._replace(client=client) for client in [*clients * 3, "::1", *(f"198.18.{n}.{n}" for n in range(1, 31))])
     if frontend.get("mode") == "tcp":
         return
     paths = ["/", "/unknown?q=a%20b", "/caf%C3%A9/a%2Fb;v=1", "/a//b/../c"]
@@ -183,6 +183,10 @@ def record(binary: str, spec: Spec) -> Iterator[tuple[int, Request, str]]:
     for n, backend in enumerate(spec["backends"], 1):
         if backend.pop("sources", None):
             backend.setdefault("servers", []).append({"name": f"discovered{n}", "address": f"198.19.2.{n}", "port": 9000})
+        check = backend.get("health_check", {})
+        if check.get("type") == "grpc" or "port" in check:  # The stubs cannot pass these checks.
+            del backend["health_check"]
+            backend.pop("close_when_down", None)
     for server in find(spec, "servers"):
         if server["port"] in find(spec["frontends"], "port"):  # The stubs share the load balancer's network namespace.
             server["port"] += 20000
@@ -218,7 +222,8 @@ def observe(binary: str, example: str) -> list[tuple[int, Request, str]]:
         raise RuntimeError(f"{binary}: no response matches {missing}")
     for backend in spec["backends"]:  # Without a cookie, leastconn's choice among the active servers depends on timing.
         active = "|".join(server["name"] for server in backend.get("servers", []) if not server.get("backup"))
-        if active and backend.get("balance") == "leastconn":
+        is_resilient = backend.get("resilient", spec.get("defaults", {}).get("resilient"))
+        if active and backend.get("balance", "leastconn" if is_resilient else None) == "leastconn":
             results = [(p, r, text if "Cookie:" in str(r.options) else re.sub(active, backend["name"], text)) for p, r, text in results]
     return results
 
