@@ -25,7 +25,7 @@ fn part_with_new_fields_waits_for_the_last_upgrade() {
     member.apply(&part, &[]).expect_code(0);
     let part = part.replace(
         "    servers:",
-        "    health_check: {type: grpc}\n    servers:",
+        "    proto: h2\n    websocket_proto: h1\n    servers:",
     );
     let rejected = member.apply(&part, &[]);
     assert!(

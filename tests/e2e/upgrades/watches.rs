@@ -1,5 +1,6 @@
 //! Tests that the CLI reverts a failed change itself until every agent can do that.
 
+use hafleet_tests::host::has_command;
 use hafleet_tests::{Fleet, disk};
 
 use super::previous_with;
@@ -18,7 +19,10 @@ fn cli_reverts_a_failed_feed_update_on_previous_agents() {
 #[test]
 #[ignore = "needs root"]
 fn revert_that_no_quorum_stores_is_not_reported_as_done() {
-    if previous_with("part").is_none() || !disk::supports_loop_devices() {
+    // Agents revert a change themselves since 0.5.0, which also added `hafleet maintenance`.
+    let cli_reverts = previous_with("part").is_some_and(|old| !has_command(&old, "maintenance"));
+    if !cli_reverts || !disk::supports_loop_devices() {
+        eprintln!("skipped: needs loop devices, and a previous release whose CLI reverts changes");
         return;
     }
     let builder = Fleet::builder().nodes(2).breakable_disks();
