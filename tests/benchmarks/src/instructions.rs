@@ -21,7 +21,7 @@ const PROFILED_PORT: u16 = 8081;
 const PROFILED_REQUESTS: u32 = 2_000;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct ChildGuard(Child);
+pub(crate) struct ChildGuard(pub(crate) Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {

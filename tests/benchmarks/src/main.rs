@@ -73,6 +73,8 @@ struct Arguments {
     /// In groups with several parts, run only those whose names contain this text, such as `50 nodes` or `certificates`
     #[arg(long, env = "PART", default_value = "")]
     part: String,
+    #[command(flatten)]
+    faults: faults::Options,
 }
 
 /// A group of benchmarks that `--only` can select.
@@ -116,7 +118,7 @@ enum Group {
     Kubernetes,
     /// Live traffic: the cost of capture, the latency of `tail`, the accuracy of `top`
     Traffic,
-    /// Failed requests while servers misbehave, beside nginx, Caddy, Traefik and Envoy
+    /// Failed requests under faults of servers, requests and load, beside nginx, Caddy, Traefik and Envoy
     Faults,
 }
 
@@ -182,7 +184,7 @@ impl Group {
             }
             Self::Limits => limits::measure(&arguments.part),
             Self::Traffic => traffic::measure(scale, &arguments.part),
-            Self::Faults => faults::measure(&arguments.part),
+            Self::Faults => faults::measure(&arguments.part, &arguments.faults),
             Self::Kubernetes => kubernetes::measure(scale),
             Self::Teams => teams::measure(scale, &arguments.part),
             Self::Versions => versions::measure(scale, &arguments.part),

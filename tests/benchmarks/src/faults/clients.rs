@@ -1,4 +1,4 @@
-//! The clients of one proxy: the ordinary clients, whose results are measured, and two that misbehave.
+//! The clients of one proxy: the ordinary clients, whose results are measured, and those that misbehave.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,84 +6,174 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use hafleet_tests::keep_alive::{is_open, read_response};
+use hafleet_tests::keep_alive::is_open;
 use hafleet_tests::request::RequestError;
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
-use super::servers::BROKEN_PATH;
+use super::plan::Request;
+use super::scenario::Scenario;
+use super::servers::{POST_BODY, Page};
 use crate::locked;
 
 /// The address on which the files in `proxies` listen.
 pub(super) const PROXY_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 99, 0, 1), 8080);
-/// The prefix of the ordinary clients' paths, which end with the number of the request.
-pub(super) const ITEM_PATH: &str = "/items/";
-const REQUESTS_PER_SECOND: u32 = 100;
-const POST_RATIO: f64 = 0.2;
-const KEEP_ALIVE_RATIO: f64 = 0.5;
-const DEADLINE: Duration = Duration::from_secs(10);
+const MAX_IDLE_CONNECTIONS: usize = 8;
 
 const MISBEHAVING_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 99, 3, 1);
-const PROVOKED_ERRORS_PER_SECOND: u32 = 30;
+const MISBEHAVING_TIMEOUT: Duration = Duration::from_secs(5);
+const ERRORS_PER_BURST: u32 = 60;
+const BURST_INTERVAL: Duration = Duration::from_secs(2);
 const SLOW_CONNECTIONS: u32 = 1_200;
 /// The pause between two bytes of a slow header, and before a slow connection is opened again.
 const SLOW_PAUSE: Duration = Duration::from_secs(1);
 
-/// The response time of a request, or the reason why it failed.
-pub(super) type Outcome = Result<Duration, RequestError>;
-
-type IdleConnections = Arc<Mutex<VecDeque<TcpStream>>>;
-
-/// Sends `count` requests at random times, without waiting for earlier responses and without retries. `seed` determines
-/// the time, the method and the client of each request.
-pub(super) async fn send_requests(count: u32, seed: u64) -> Vec<Outcome> {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let length = Duration::from_secs(1) * count / REQUESTS_PER_SECOND;
-    let (start, idle) = (Instant::now(), IdleConnections::default());
-    let mut requests = JoinSet::new();
-    for number in 0..count {
-        let due = start + length.mul_f64(rng.random());
-        let source = Ipv4Addr::new(10, 99, 2, rng.random_range(1..=200));
-        let idle = rng.random_bool(KEEP_ALIVE_RATIO).then(|| Arc::clone(&idle));
-        let (method, rest) = match rng.random_bool(POST_RATIO) {
-            true => ("POST", "Content-Length: 5\r\n\r\nn=one"),
-            false => ("GET", "\r\n"),
-        };
-        let text = format!("{method} {ITEM_PATH}{number} HTTP/1.1\r\nHost: shop.test\r\n{rest}");
-        requests.spawn(async move {
-            sleep_until(due).await;
-            let result = timeout(DEADLINE, exchange(source, &text, idle)).await;
-            result.unwrap_or(Err(RequestError::TimedOut))?;
-            Ok(due.elapsed())
-        });
-    }
-    requests.join_all().await
+/// The result of an ordinary request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outcome {
+    pub(super) error: Option<RequestError>,
+    /// The time by which the client sent the request late.
+    pub(super) lag: Duration,
+    /// The time from when the request was due until it succeeded or failed.
+    pub(super) latency: Duration,
+    /// Whether the response replaced the user's cookie with a different one.
+    pub(super) lost_session: bool,
 }
 
-/// Sends `request` on one of the `idle` connections if there is one, and otherwise on a new connection from `source`.
-async fn exchange(
-    source: Ipv4Addr,
-    request: &str,
-    idle: Option<IdleConnections>,
-) -> Result<(), RequestError> {
-    let reused = idle.as_ref().and_then(|idle| {
-        let mut idle = locked(idle);
-        std::iter::from_fn(|| idle.pop_front()).find(is_open)
+struct Clients {
+    timeout: Duration,
+    idle: Mutex<VecDeque<TcpStream>>,
+    /// Each user's cookie, as `NAME=VALUE`.
+    cookies: Mutex<Vec<Option<String>>>,
+}
+
+/// Sends each request when it is due after `start`, without waiting for earlier responses and without retries.
+pub(super) async fn send_requests(
+    scenario: &Scenario,
+    requests: Vec<Request>,
+    start: Instant,
+) -> Vec<Outcome> {
+    let clients = Arc::new(Clients {
+        timeout: scenario.client_timeout,
+        idle: Mutex::default(),
+        cookies: Mutex::new(vec![None; scenario.users]),
     });
-    let mut stream = match reused {
-        Some(stream) => stream,
-        None => connect(source).await?,
-    };
-    stream.write_all(request.as_bytes()).await?;
-    let response = read_response(&mut stream).await?;
-    if let Some(idle) = idle.filter(|_| response.header("connection") != Some("close")) {
-        locked(&idle).push_back(stream);
+    let mut tasks = Vec::new();
+    for (number, request) in requests.into_iter().enumerate() {
+        let due = start + request.due;
+        sleep_until(due).await;
+        tasks.push(tokio::spawn(
+            Arc::clone(&clients).send(number, request, due),
+        ));
     }
-    Ok(())
+    let mut outcomes = Vec::new();
+    for task in tasks {
+        outcomes.push(task.await.expect("a client does not panic"));
+    }
+    outcomes
+}
+
+impl Clients {
+    async fn send(self: Arc<Self>, number: usize, request: Request, due: Instant) -> Outcome {
+        let lag = due.elapsed();
+        let cookie = locked(&self.cookies)[request.user].clone();
+        let text = format_request(number, &request, cookie.as_deref());
+        let result = timeout(self.timeout, self.exchange(&request, &text)).await;
+        let mut lost_session = false;
+        let error = match result.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(response) => {
+                if let Some(new) = response.cookie {
+                    lost_session = cookie.is_some_and(|old| old != new);
+                    locked(&self.cookies)[request.user] = Some(new);
+                }
+                (response.status != 200).then_some(RequestError::Status(response.status))
+            }
+            Err(error) => Some(error),
+        };
+        Outcome {
+            error,
+            lag,
+            latency: due.elapsed(),
+            lost_session,
+        }
+    }
+
+    async fn exchange(&self, request: &Request, text: &str) -> Result<Response, RequestError> {
+        let reused = request.keeps_alive.then(|| {
+            let mut idle = locked(&self.idle);
+            std::iter::from_fn(|| idle.pop_front()).find(is_open)
+        });
+        let mut stream = match reused.flatten() {
+            Some(stream) => stream,
+            None => connect(request.source).await?,
+        };
+        stream.write_all(text.as_bytes()).await?;
+        let response = read_response(&mut stream).await?;
+        let mut idle = locked(&self.idle);
+        if request.keeps_alive && !response.closes && idle.len() < MAX_IDLE_CONNECTIONS {
+            idle.push_back(stream);
+        }
+        Ok(response)
+    }
+}
+
+fn format_request(number: usize, request: &Request, cookie: Option<&str>) -> String {
+    let (path, cost) = (request.page.path(), request.cost);
+    let cookie = cookie.map_or_else(String::new, |cookie| format!("Cookie: {cookie}\r\n"));
+    let rest = format!("{path}?{number}&{cost} HTTP/1.1\r\nHost: shop.test\r\n{cookie}");
+    if request.is_post {
+        let length = POST_BODY.len();
+        format!("POST {rest}Content-Length: {length}\r\n\r\n{POST_BODY}")
+    } else {
+        format!("GET {rest}\r\n")
+    }
+}
+
+/// A response of any status. An error response can also set a cookie.
+#[derive(Debug, PartialEq, Eq)]
+struct Response {
+    status: u16,
+    cookie: Option<String>,
+    /// Whether the connection cannot be reused.
+    closes: bool,
+}
+
+impl Response {
+    /// Returns `None` if `bytes` is incomplete. A response without a `Content-Length` is complete after its headers.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let (status_line, mut rest) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+        let status = status_line.get(9..12)?.parse().ok()?;
+        let (mut length, mut cookie, mut closes) = (None, None, false);
+        loop {
+            let line;
+            (line, rest) = rest.split_once('\n')?;
+            let Some((name, value)) = line.split_once(':') else {
+                break;
+            };
+            match name {
+                "content-length" | "Content-Length" => length = value.trim_ascii().parse().ok(),
+                "connection" | "Connection" => closes = value.trim_ascii() == "close",
+                "set-cookie" => cookie = value.trim_ascii().split(';').next().map(str::to_owned),
+                _ => {}
+            }
+        }
+        (rest.len() >= length.unwrap_or(0)).then_some(Self {
+            status,
+            cookie,
+            closes: closes || length.is_none(),
+        })
+    }
+}
+
+async fn read_response(stream: &mut TcpStream) -> Result<Response, RequestError> {
+    let mut bytes = Vec::with_capacity(1_024);
+    while stream.read_buf(&mut bytes).await? > 0 {
+        if let Some(response) = Response::parse(&bytes) {
+            return Ok(response);
+        }
+    }
+    Err(RequestError::Truncated)
 }
 
 async fn connect(source: Ipv4Addr) -> io::Result<TcpStream> {
@@ -92,14 +182,24 @@ async fn connect(source: Ipv4Addr) -> io::Result<TcpStream> {
     socket.connect(PROXY_ADDRESS.into()).await
 }
 
+/// Sends one GET for `page` from the misbehaving client, and discards the result.
+pub(super) async fn request_page(page: Page) {
+    let exchange = async {
+        let mut stream = connect(MISBEHAVING_CLIENT).await?;
+        let request = format!("GET {} HTTP/1.1\r\nHost: shop.test\r\n\r\n", page.path());
+        stream.write_all(request.as_bytes()).await?;
+        read_response(&mut stream).await
+    };
+    let _ = timeout(MISBEHAVING_TIMEOUT, exchange).await;
+}
+
 pub(super) async fn provoke_errors() {
-    let mut ticks = interval(Duration::from_secs(1) / PROVOKED_ERRORS_PER_SECOND);
+    let mut ticks = interval(BURST_INTERVAL);
     loop {
         ticks.tick().await;
-        tokio::spawn(async {
-            let request = format!("GET {BROKEN_PATH} HTTP/1.1\r\nHost: shop.test\r\n\r\n");
-            timeout(DEADLINE, exchange(MISBEHAVING_CLIENT, &request, None)).await
-        });
+        for _ in 0..ERRORS_PER_BURST {
+            tokio::spawn(request_page(Page::Error));
+        }
     }
 }
 
@@ -123,5 +223,22 @@ async fn send_endless_header() -> io::Result<()> {
     loop {
         sleep(SLOW_PAUSE).await;
         stream.write_all(b"a").await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_response_can_set_a_cookie() {
+        let bytes = b"HTTP/1.1 500 No\r\ncontent-length: 2\r\nset-cookie: S=s1; path=/\r\n\r\nok";
+        let expected = Response {
+            status: 500,
+            cookie: Some("S=s1".to_owned()),
+            closes: false,
+        };
+        assert_eq!(Response::parse(bytes), Some(expected));
+        assert!((0..bytes.len()).all(|length| Response::parse(&bytes[..length]).is_none()));
     }
 }

@@ -10,6 +10,8 @@ use hafleet_tests::host::repository_root;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{Fleet, Namespace};
 
+use super::scenario::Scenario;
+use super::servers::ADDRESSES;
 use crate::versions::haproxy_3_4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,14 +27,6 @@ pub(super) enum Product {
 }
 
 impl Product {
-    /// Returns the products to compare. Envoy is optional, because Debian and conda-forge do not package it.
-    pub(super) fn all() -> Vec<Self> {
-        use Product::{Caddy, Envoy, Hafleet, HafleetNewest, Nginx, Traefik};
-        let mut all = vec![Hafleet, HafleetNewest, Nginx, Caddy, Traefik];
-        all.extend(Envoy.program().is_ok().then_some(Envoy));
-        all
-    }
-
     pub(super) fn is_hafleet(self) -> bool {
         matches!(self, Self::Hafleet | Self::HafleetNewest)
     }
@@ -70,12 +64,37 @@ pub(super) struct Contender {
 }
 
 impl Contender {
+    /// Returns all contenders. Envoy is optional, because Debian and conda-forge do not package it.
+    pub(super) fn all() -> Vec<Self> {
+        use Product::{Caddy, Envoy, Hafleet, HafleetNewest, Nginx, Traefik};
+        let tuned = |product| Self {
+            product,
+            is_tuned: true,
+        };
+        let mut peers = vec![tuned(Nginx), tuned(Caddy), tuned(Traefik)];
+        peers.extend(Envoy.program().is_ok().then_some(tuned(Envoy)));
+        let presets = [tuned(Hafleet), tuned(HafleetNewest)];
+        let mut all = presets.map(|preset| [preset.minimal(), preset]).concat();
+        all.extend(&peers);
+        all.extend(peers.into_iter().map(Self::minimal));
+        all
+    }
+
+    /// Returns the same product with its minimal configuration.
+    pub(super) fn minimal(self) -> Self {
+        Self {
+            is_tuned: false,
+            ..self
+        }
+    }
+
     /// Returns whether the targets apply to this contender.
     pub(super) fn has_preset(self) -> bool {
         self.product.is_hafleet() && self.is_tuned
     }
 
-    fn configuration(self) -> String {
+    /// Returns the configuration for `scenario`. The files list each server on a line of its own.
+    fn configuration(self, scenario: &Scenario) -> String {
         let (name, extension) = match self.product {
             Product::Hafleet | Product::HafleetNewest => ("hafleet", "yaml"),
             Product::Nginx | Product::Caddy => (self.product.name(), "conf"),
@@ -83,14 +102,34 @@ impl Contender {
         };
         let variant = if self.is_tuned { "tuned" } else { "minimal" };
         let path = format!("tests/benchmarks/proxies/{name}-{variant}.{extension}");
-        fs::read_to_string(repository_root().join(path)).expect("the configuration exists")
+        let text = fs::read_to_string(repository_root().join(path));
+        let text = text.expect("the configuration exists");
+        let absent = Vec::from_iter(
+            ADDRESSES[scenario.servers..]
+                .iter()
+                .map(|server| server.ip().to_string()),
+        );
+        let lines = text
+            .lines()
+            .filter(|line| !absent.iter().any(|address| line.contains(address)));
+        let mut text: String = lines.flat_map(|line| [line, "\n"]).collect();
+        if scenario.has_cookie() {
+            // hafleet's files end with the backend.
+            text.push_str("    cookie: {name: SERVER}\n");
+        }
+        text
     }
 }
 
 impl fmt::Display for Contender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let suffix = if self.is_tuned { ", tuned" } else { "" };
-        write!(f, "{}{suffix}", self.product.name())
+        let backend = if self.is_tuned { "resilient" } else { "plain" };
+        match (self.product, self.is_tuned) {
+            (Product::Hafleet, _) => f.write_str(backend),
+            (Product::HafleetNewest, _) => write!(f, "{backend}-3.4"),
+            (peer, true) => f.write_str(peer.name()),
+            (peer, false) => write!(f, "{}-minimal", peer.name()),
+        }
     }
 }
 
@@ -107,15 +146,15 @@ pub(super) struct Peer {
 }
 
 impl Proxy {
-    /// Starts `contender` with at most `file_limit` file descriptors. Calls `prepare` with its namespace first, and
-    /// also returns that result.
+    /// Starts `contender` for `scenario`. Calls `prepare` with its namespace first, and also returns that result.
     pub(super) fn start<T>(
         contender: Contender,
-        file_limit: u32,
+        scenario: &Scenario,
         prepare: impl FnOnce(&Namespace) -> T,
     ) -> Result<(Self, T), String> {
         let program = contender.product.program()?;
-        let configuration = contender.configuration();
+        let configuration = contender.configuration(scenario);
+        let file_limit = scenario.file_limit();
         let launcher = ["prlimit".to_owned(), format!("--nofile={file_limit}")];
         // All peers get the same file name. Only Traefik and Envoy derive the format from it.
         let arguments = match contender.product {
