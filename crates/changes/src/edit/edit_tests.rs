@@ -318,3 +318,45 @@ fn spec_with_70000_lines_can_be_edited() {
     let actual = files::with_entry(&edited(&text, &edits), "a.map").unwrap();
     assert_eq!(actual.replacen(&padding, "", 1), expected);
 }
+
+#[test]
+fn server_strings_can_be_edited_in_every_layout() {
+    let long = r#"{name: "a:1", address: a, port: 1, weight: 5}"#;
+    let spec = |servers: &str| format!("version: 1\nbackends:\n- name: app\n  servers:{servers}\n");
+    let json = r#"{"version":1,"backends":[{"name":"app","servers":["a:1"]}]}"#;
+    let set = edit(Action::Set, "app/a:1", r#"{"weight": 5}"#);
+    let apply = |text: &str, edit: &v1::SpecEdit| {
+        let (spec, edits) = (load(text).unwrap().spec, std::slice::from_ref(edit));
+        apply_edits(text, &spec, edits, |text| load(text).map(Arc::new)).unwrap()
+    };
+    for servers in [
+        " [a:1]",
+        " [b:2, a:1] # note",
+        "\n  - b:2\n  - a:1 # note\n  - c:3",
+    ] {
+        let text = spec(servers);
+        assert_eq!(apply(&text, &set), Some(text.replace("a:1", long)));
+        let removed = apply(&text, &edit(Action::Remove, "app/a:1", "")).unwrap();
+        assert!(!removed.contains("a:1"), "{removed}");
+        let add = |name| edit(Action::Add, name, r#"{"address": "a", "port": 1}"#);
+        assert_eq!(apply(&text, &add("app/a:1")), None);
+        assert!(
+            apply(&text, &add("app/new"))
+                .unwrap()
+                .contains("{name: new,")
+        );
+    }
+    assert!(
+        apply(json, &set)
+            .unwrap()
+            .contains(r#""port":1,"weight":5"#)
+    );
+
+    // An alias keeps its value, and a mapping keeps its layout.
+    let aliased = spec(" [&s a:1]\n- {name: other, servers: [*s]}");
+    let edited = load(&apply(&aliased, &set).unwrap()).unwrap().spec;
+    let weights = [0, 1].map(|index| edited.backends[index].servers[0].weight);
+    assert_eq!(weights, [5, 100]);
+    let block = spec("\n  - name: a:1 # note\n    address: a\n    port: 1");
+    assert_eq!(apply(&block, &set), Some(format!("{block}    weight: 5\n")));
+}

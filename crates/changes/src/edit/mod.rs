@@ -26,9 +26,10 @@ use hafleet_kit::suggest::closest_match;
 use hafleet_model::Spec;
 use hafleet_model::spec::{
     Backend, Diagnostics, LoadBalancer, LoadedSpec, Server, item_line_range, server_line_range,
+    server_mapping,
 };
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use text::{Operation, Segment, SpecText};
@@ -183,6 +184,11 @@ trait NamedItem: Serialize + DeserializeOwned + PartialEq {
     const SET_COMMAND: &'static str;
 
     fn name(&self) -> &str;
+
+    /// Returns the item as a mapping, if the text may have it as a string.
+    fn long_form(&self) -> Option<Value> {
+        None
+    }
 }
 
 impl NamedItem for Backend {
@@ -212,6 +218,11 @@ impl NamedItem for Arc<Server> {
 
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn long_form(&self) -> Option<Value> {
+        let mapping = server_mapping(&self.name);
+        mapping.filter(|mapping| Server::deserialize(mapping).is_ok_and(|short| short == **self))
     }
 }
 
@@ -365,6 +376,9 @@ impl<'a> ItemEdit<'a> {
                 let changed = self.merged_with(item)?;
                 if *item == changed {
                     return Ok(());
+                }
+                if let Some(mapping) = item.long_form() {
+                    text.patch(&list_path, Operation::Expand(index - first_index, &mapping))?;
                 }
                 if let Some(item) = list.get_mut(index) {
                     *item = changed;

@@ -3,8 +3,12 @@
 //! This is a three-way merge of the parsed values, so comments and layout cannot cause a conflict. If a later change has
 //! overwritten a value, the later change wins. If it is unclear what a later change has overwritten, the revert fails.
 
+use std::collections::BTreeSet;
+
 use hafleet_api::Failure;
-use hafleet_model::spec::{self, MAX_SPEC_VALUES};
+use hafleet_model::spec::{
+    self, MAX_SPEC_VALUES, expand_server_strings, server_entries, server_mapping,
+};
 use serde_json::{Map, Value};
 
 use super::files::patch_and_verify;
@@ -37,8 +41,14 @@ pub(crate) fn revert_text(
             root.entry("files").or_insert_with(|| Map::new().into());
         }
     }
-    let mut reverted = revert_value(Some(&before), Some(&after), Some(&value))?.unwrap_or_default();
-    keep_servers(&value, &mut reverted, kept_servers);
+    // A server is the same item whether it is a string or a mapping, so merge all servers as mappings.
+    let mut expanded = value.clone();
+    let strings = [&mut before, &mut expanded].map(expand_server_strings);
+    expand_server_strings(&mut after);
+    let mut reverted =
+        revert_value(Some(&before), Some(&after), Some(&expanded))?.unwrap_or_default();
+    keep_servers(&expanded, &mut reverted, kept_servers);
+    restore_server_strings(&mut reverted, &strings.into_iter().flatten().collect());
 
     let edits_to_depth = |max_depth| {
         let mut edits = Vec::new();
@@ -69,6 +79,16 @@ fn keep_servers(current: &Value, reverted: &mut Value, names: &[String]) {
             backend.as_object_mut(),
         ) {
             fields.insert("servers".to_owned(), servers.clone());
+        }
+    }
+}
+
+/// Writes each server in `root` as one of `strings`, if that string stands for the same mapping.
+fn restore_server_strings(root: &mut Value, strings: &BTreeSet<String>) {
+    for server in server_entries(root) {
+        let name = server["name"].as_str().and_then(|name| strings.get(name));
+        if let Some(name) = name.filter(|name| server_mapping(name).as_ref() == Some(server)) {
+            *server = name.as_str().into();
         }
     }
 }
@@ -240,7 +260,12 @@ fn collect_edits<'a>(
             if !kept_identities.eq(to.iter().take(kept.len()).map(identity)) {
                 return false;
             }
-            // Two items with the same identity are either equal or both mappings, so these calls succeed.
+            // A server cannot change between a string and a mapping in place.
+            let mut pairs = kept.iter().zip(to);
+            if pairs.any(|((_, old), new)| old.is_object() != new.is_object()) {
+                return false;
+            }
+            // Two items with the same identity are now either equal or both mappings, so these calls succeed.
             for ((index, old), new) in kept.iter().zip(to) {
                 collect_edits(old, new, &child(Segment::Index(*index)), max_depth, edits);
             }
@@ -323,6 +348,24 @@ mod tests {
                 revert_text([before, after, current], &[]).unwrap(),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn server_string_and_its_mapping_are_one_item() {
+        let spec = |servers: &str| format!("backends: [{{name: app, servers: [{servers}]}}]");
+        let long = |fields: &str| format!("{{name: 'a:1', address: a, port: 1, {fields}}}");
+        let (weight, backup) = (long("weight: 5"), long("backup: true"));
+        let both = long("weight: 5, backup: true");
+        for servers in [
+            ["a:1", &weight, &format!("{weight}, b:2"), "a:1, b:2"],
+            ["a:1", &weight, &both, &backup],
+            ["b:2", "b:2, a:1", &format!("b:2, {weight}"), "b:2"],
+            ["a:1, b:2", "a:1, c:3", "a:1, d:4", "a:1, b:2, d:4"],
+        ] {
+            let [before, after, current, expected] = servers.map(spec);
+            let reverted = revert_text([&before, &after, &current], &[]).unwrap();
+            assert_eq!(parse(&reverted).unwrap(), parse(&expected).unwrap());
         }
     }
 

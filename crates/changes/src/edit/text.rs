@@ -31,6 +31,8 @@ pub(super) enum Operation<'a> {
     Append(&'a Value),
     /// Removes the list item at this index.
     Remove(usize),
+    /// Replaces the list item at this index with its long form, unless the item is a mapping already.
+    Expand(usize, &'a Value),
 }
 
 /// The text of a spec, or an excerpt of it.
@@ -100,6 +102,11 @@ pub(super) fn patch_value(
         (Some(Value::Array(items)), Operation::Append(item)) => items.push(item.clone()),
         (Some(Value::Array(items)), Operation::Remove(index)) if index < items.len() => {
             items.remove(index);
+        }
+        (Some(Value::Array(items)), Operation::Expand(index, mapping)) => {
+            if let Some(item) = items.get_mut(index).filter(|item| item.is_string()) {
+                item.clone_from(mapping);
+            }
         }
         _ => return Err(unexpected_structure()),
     }
@@ -197,6 +204,11 @@ impl<'n> Pass<'n> {
             }
             (Kind::List(..), Operation::Remove(index)) => {
                 (None, splice::remove(source, node, index)?)
+            }
+            (Kind::List(_, items), Operation::Expand(index, mapping)) => {
+                let item = items.get(index).filter(|item| item.value.style().is_none());
+                let splices = item.map(|item| splice::replace(source, node, item, mapping));
+                (None, splices.unwrap_or_default())
             }
             (Kind::Mapping(..), Operation::Set(key, value)) => match anchors.find(node, key) {
                 Some((_, entry)) => (Some(key), splice::replace(source, node, entry, value)),

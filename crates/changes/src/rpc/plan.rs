@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use hafleet_acme::StoredCertificate;
 use hafleet_acme::remembered::Remembered;
 use hafleet_api::call::{RpcResult, caller};
@@ -22,6 +23,8 @@ use crate::apply::Changes;
 use crate::parts;
 
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of certificates whose names are resolved concurrently. The `https` preset orders one for each host.
+const CONCURRENT_ORDER_CHECKS: usize = 16;
 
 /// Validates the spec, and plans it on every live node. The node that receives the user's call is the *coordinator*. It
 /// requests each other node's plan with `this_node_only` set.
@@ -184,18 +187,19 @@ impl Changes {
             let ca = entry.issuers.first().map_or("", AcmeDirectory::name);
             let names = entry.names.join(", ");
             let mut description = format!("{} from {ca}, for {names}{reason}", entry.name());
-            if permission == SpecPermission::Apply && entry.challenge() == Challenge::Http {
-                let lookups = entry
-                    .names
-                    .iter()
-                    .map(|name| self.dns_warning(name, &rendered.spec));
-                for warning in join_all(lookups).await.into_iter().flatten() {
-                    description = format!("{description}; {warning}");
+            descriptions.push(async move {
+                if permission == SpecPermission::Apply && entry.challenge() == Challenge::Http {
+                    let names = entry.names.iter();
+                    let lookups = names.map(|name| self.dns_warning(name, &rendered.spec));
+                    for warning in join_all(lookups).await.into_iter().flatten() {
+                        description = format!("{description}; {warning}");
+                    }
                 }
-            }
-            descriptions.push(description);
+                description
+            });
         }
-        descriptions
+        let descriptions = stream::iter(descriptions).buffered(CONCURRENT_ORDER_CHECKS);
+        descriptions.collect().await
     }
 
     /// Returns a warning if the domain `name` does not resolve, or resolves to an address that the fleet would not

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use hafleet_api::v1::{self, spec_edit::Action};
-use hafleet_model::spec::Spec;
+use hafleet_model::spec::{Spec, server_mapping};
 use serde_json::{Map, Value};
 
 use super::client_impact;
@@ -21,11 +21,20 @@ pub(crate) async fn edit_server(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
+    let mut fields = args.fields;
+    // A name such as 10.0.1.11:3000 supplies the address and the port. Later fields override them.
+    if action == Action::Add && server_mapping(&args.server.server).is_some() {
+        fields.insert(0, args.server.server.clone());
+    }
+    if fields.is_empty() && action != Action::Remove {
+        let message = "a FIELD is required: ADDRESS:PORT, or KEY=VALUE such as weight=50";
+        return Err(Failure::invalid(message));
+    }
     let edit = v1::SpecEdit {
         action: action.into(),
         backend: args.server.backend,
         server: args.server.server,
-        fields: parse_fields(&args.fields)?,
+        fields: parse_fields(&fields)?,
         ..v1::SpecEdit::default()
     };
     submit_edit(edit, &args.write, target, printer).await

@@ -73,8 +73,8 @@ pub(crate) enum ServerCommand {
 pub(crate) struct ServerEditArgs {
     /// BACKEND/SERVER
     pub server: ServerPath,
-    /// ADDRESS:PORT and spec fields, such as weight=50 or backup=true
-    #[arg(required = true, value_name = "FIELD")]
+    /// ADDRESS:PORT and spec fields, such as weight=50 or backup=true. `add` needs none if SERVER is ADDRESS:PORT
+    #[arg(value_name = "FIELD")]
     pub fields: Vec<String>,
     /// Write options.
     #[command(flatten)]

@@ -184,3 +184,17 @@ proptest! {
         prop_assert_eq!(merge(&original), merge(&shuffled));
     }
 }
+
+#[test]
+fn service_on_a_frontend_with_the_https_preset_causes_no_order() {
+    let text = "
+version: 1
+discovery: {etcd: {endpoints: ['http://192.0.2.1:2379']}, services: {prefix: /s, frontend: web}}
+frontends: [{name: web, https: auto, routes: [{host: www.example.com, respond: {}}]}]
+";
+    let mut spec = load(text).unwrap().spec;
+    let service = http("blog", Some("blog.example.com"), None);
+    assert_eq!(add_services(&mut spec, &[service]), []);
+    assert_eq!(spec.frontends[0].routes.len(), 2);
+    assert_eq!(spec.certificates.len(), 1);
+}

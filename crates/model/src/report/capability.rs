@@ -58,7 +58,7 @@ impl Capability {
     /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:
     ///
     /// - `PATH`, such as `.backends[].proto`, matches the field with any value, and so covers all fields below it.
-    /// - `PATH: object` matches only if the value is a mapping.
+    /// - `PATH: object` matches only if the value is a mapping, and `PATH: string` only if it is a string.
     /// - `PATH: "ldap"` matches only if the value is the quoted string.
     pub const SPEC_FIELDS: &[(Self, &[&str])] = &[
         (Self::Spec02, FIELDS_0_2),
@@ -68,24 +68,32 @@ impl Capability {
         (Self::Spec06, FIELDS_0_6),
     ];
 
-    /// Returns whether the untyped `spec` has a field that requires this capability. A field counts even if it is
-    /// empty, because older agents reject every unknown field.
-    pub fn is_required_by(self, spec: &Value) -> bool {
-        let groups = Self::SPEC_FIELDS
-            .iter()
-            .filter(|(capability, _)| *capability == self);
-        let mut fields = groups.flat_map(|(_, fields)| *fields);
-        fields.any(|field| has_field(spec, field))
+    /// Returns the entries of [`Self::SPEC_FIELDS`] for this capability that the untyped `spec` has. A field counts even
+    /// if it is empty, because older agents reject every unknown field.
+    pub fn fields_in(self, spec: &Value) -> impl Iterator<Item = &'static str> {
+        let groups = Self::SPEC_FIELDS.iter();
+        let groups = groups.filter(move |(capability, _)| *capability == self);
+        let fields = groups.flat_map(|(_, fields)| *fields).copied();
+        fields.filter(|field| has_field(spec, field))
     }
 
-    /// Like [`Self::is_required_by`], for an untyped `part`. A part has top-level fields of a spec, such as `backends`,
-    /// and fields of a frontend, such as `routes`.
+    /// Like [`Self::fields_in`], for an untyped `part`. A part has top-level fields of a spec, such as `backends`, and
+    /// fields of a frontend, such as `routes`.
+    pub fn fields_in_part(self, part: &Value) -> Vec<&'static str> {
+        let own = PART_FIELDS_0_5.iter().copied();
+        let own = own.filter(|field| self == Self::Spec05 && has_field(part, field));
+        let wrapped = serde_json::json!({"frontends": [part]});
+        let rules = self.fields_in(&wrapped);
+        let rules = rules.map(|field| field.trim_start_matches(".frontends[]"));
+        own.chain(self.fields_in(part)).chain(rules).collect()
+    }
+
+    pub fn is_required_by(self, spec: &Value) -> bool {
+        self.fields_in(spec).next().is_some()
+    }
+
     pub fn is_required_by_part(self, part: &Value) -> bool {
-        let has_part_field =
-            self == Self::Spec05 && PART_FIELDS_0_5.iter().any(|field| has_field(part, field));
-        has_part_field
-            || self.is_required_by(part)
-            || self.is_required_by(&serde_json::json!({"frontends": [part]}))
+        !self.fields_in_part(part).is_empty()
     }
 }
 
@@ -110,6 +118,7 @@ fn has_field(spec: &Value, field: &str) -> bool {
     match field.split_once(": ") {
         None => !select(spec, field).is_empty(),
         Some((path, "object")) => select(spec, path).into_iter().any(Value::is_object),
+        Some((path, "string")) => select(spec, path).into_iter().any(Value::is_string),
         Some((path, literal)) => {
             let mut values = select(spec, path).into_iter();
             values.any(|value| value.as_str() == Some(literal.trim_matches('"')))
@@ -310,8 +319,10 @@ const FIELDS_0_5: &[&str] = &[
 ];
 
 const FIELDS_0_6: &[&str] = &[
+    ".backends[].servers[]: string",
     ".backends[].websocket_proto",
     ".frontends[].access[].client_header",
+    ".frontends[].https",
     ".frontends[].redirects[].keep_query",
     ".frontends[].routes[].same_site",
 ];
@@ -337,6 +348,18 @@ mod tests {
             let part = parse_yaml(text, 100).unwrap();
             let is_required = Capability::Spec05.is_required_by_part(&part);
             assert_eq!(is_required, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn short_forms_require_release_0_6() {
+        for (text, expected) in [
+            ("frontends: [{https: auto}]", true),
+            ("backends: [{servers: [{name: a}, '10.0.0.1:80']}]", true),
+            ("backends: [{servers: [{name: '10.0.0.1:80'}]}]", false),
+        ] {
+            let spec = parse_yaml(text, 100).unwrap();
+            assert_eq!(Capability::Spec06.is_required_by(&spec), expected, "{text}");
         }
     }
 

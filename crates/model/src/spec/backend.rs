@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::policy::with_policy;
+use super::server_entry::{self, ServerEntry};
 use super::{
     DiscoveredServers, ErrorPages, Headers, Mode, PartId, Retries, ServerLimit, Source, TimeSpan,
     Timeouts,
@@ -85,9 +86,10 @@ with_policy! {
         /// in all other zones. Backup servers are used last.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub prefer_own_zone: bool,
-        /// Static servers.
+        /// Static servers, each a mapping or the string `ADDRESS:PORT`.
         // Specs share unchanged servers through `Arc`, which saves memory and speeds up comparisons.
-        #[serde(default)]
+        #[serde(default, deserialize_with = "server_entry::deserialize_list")]
+        #[schemars(with = "Vec<ServerEntry>")]
         pub servers: Vec<Arc<Server>>,
         /// Service discovery sources that provide additional servers.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -79,8 +79,7 @@ impl AcmeCertificate {
 
     /// Returns whether one of the CAs is Let's Encrypt, by name or by directory URL.
     pub(super) fn uses_lets_encrypt(&self) -> bool {
-        let mut issuers = self.issuers.iter();
-        issuers.any(|issuer| issuer.directory().contains(".api.letsencrypt.org/"))
+        self.issuers.iter().any(AcmeDirectory::is_lets_encrypt)
     }
 
     pub(super) fn default_issuers() -> Vec<AcmeDirectory> {
@@ -234,7 +233,7 @@ impl CertificateKey {
 }
 
 /// An ACME certificate authority (CA).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(
     untagged,
     expecting = "expected `letsencrypt`, or a mapping with `name`, `directory` and optionally `staging`, `ca` and `contact`"
@@ -247,7 +246,7 @@ pub enum AcmeDirectory {
 }
 
 /// ACME CAs whose directory URLs are built into hafleet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KnownIssuer {
     /// Let's Encrypt.
@@ -255,7 +254,7 @@ pub enum KnownIssuer {
 }
 
 /// A custom ACME CA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OtherIssuer {
     /// The name that identifies the CA in output.
@@ -274,6 +273,10 @@ pub struct OtherIssuer {
 }
 
 impl AcmeDirectory {
+    pub(super) fn is_lets_encrypt(&self) -> bool {
+        self.directory().contains(".api.letsencrypt.org/")
+    }
+
     pub fn name(&self) -> &str {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => "letsencrypt",

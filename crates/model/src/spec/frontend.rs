@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::policy::with_policy;
 use super::{
-    Access, Compression, ErrorPages, FixedResponse, Forwarded, Headers, HostPolicy, Mode, Redirect,
-    RequestLog, Route, Spec, Timeouts, switch,
+    Access, Compression, ErrorPages, FixedResponse, Forwarded, Headers, HostPolicy, Https, Mode,
+    Redirect, RequestLog, Route, Spec, Timeouts, https, switch,
 };
 use crate::ParseValueError;
 
@@ -27,7 +27,14 @@ with_policy! {
         /// The proxy mode.
         #[serde(default)]
         pub mode: Mode,
-        /// The addresses and ports to listen on. At least one is required.
+        /// Automatic HTTPS (`http` mode only). `auto` implies ports 80 and 443, an ACME certificate for each host of the
+        /// routes and redirects, a 308 redirect to HTTPS, `forwarded`, and status 404 for other hosts. Explicit fields win.
+        // A loaded spec has the implied fields, so its serialized form needs no preset.
+        #[serde(default, deserialize_with = "https::deserialize", skip_serializing)]
+        #[schemars(schema_with = "https::schema")]
+        pub https: Option<Https>,
+        /// The addresses and ports to listen on. At least one is required, unless `https` is set.
+        #[serde(default)]
         pub binds: Vec<Bind>,
         /// The maximum number of concurrent connections.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,6 +119,7 @@ impl Frontend {
         Self {
             name: name.into(),
             mode,
+            https: None,
             binds: Vec::new(),
             maxconn: None,
             connections_per_client: None,
@@ -235,6 +243,7 @@ impl FromStr for BindAddress {
 pub struct BindTls {
     /// The certificates to serve. Each name refers to a fleet certificate, or else to a PEM file (certificate, chain
     /// and key) in the node's certificate directory. If no certificate matches the SNI name, the first is served.
+    /// If the list is empty, the frontend's `https` fills it.
     pub certificates: Vec<String>,
     /// ALPN protocols, in order of preference (`alpn`). Defaults to h2 and http/1.1 in `http` mode, and to none in `tcp` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]

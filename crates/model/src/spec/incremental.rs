@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, count_values, load, parse_yaml};
-use super::{Backend, Diagnostics, Server, Spec, validate};
+use super::{Backend, Diagnostics, Server, Spec, https, server_entry, validate};
 
 /// Like [`load`], but faster if `text` differs from `previous` in only a few servers or backends.
 ///
@@ -220,7 +220,7 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
     }
     let value = parse_yaml(&lines.join("\n"), MAX_SPEC_VALUES).ok()?;
     let value_count = count_values(&value);
-    Some((serde_json::from_value(value).ok()?, value_count))
+    Some((server_entry::deserialize_list(value).ok()?, value_count))
 }
 
 /// The name of the dummy backend that stands in for unchanged backends.
@@ -273,10 +273,13 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     reduced_text.push_str(new.after);
 
-    let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
+    let mut value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
     // The sum counts everything but the unchanged backends twice, so it would grow with every incremental load. Cap it
     // at two values per byte, which no YAML text exceeds.
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
+    if !https::expand(&mut value).errors.is_empty() {
+        return None;
+    }
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
     if parsed.len() != reduced_items.len() || value_count > MAX_SPEC_VALUES {

@@ -8,6 +8,7 @@ use serde_saphyr::Spanned;
 use serde_saphyr::budget::{Budget, BudgetBreach};
 
 use super::diagnostic::{Diagnostic, Diagnostics};
+use super::https::{self, Expansion};
 use super::positions::{Node, Positions};
 use super::team::MergedParts;
 use super::{Spec, schema_errors, syntax_errors, unknown_field, validate};
@@ -72,7 +73,10 @@ pub(super) fn index_positions(text: &str) -> Positions {
     let lines: Vec<_> = text.lines().collect();
     parse_with_positions(text, MAX_SPEC_VALUES).map_or_else(
         |_| Positions::default(),
-        |root| root.value.positions(&lines),
+        |root| {
+            let origins = https::expand(&mut root.value.to_value()).origins;
+            root.value.positions(&lines).with_origins(origins)
+        },
     )
 }
 
@@ -105,6 +109,11 @@ pub(super) trait DocumentSchema: DeserializeOwned {
     const OUTLINE: &str;
     const MAX_VALUES: usize;
 
+    /// Adds the fields that presets imply to the untyped document.
+    fn expand(_root: &mut Value) -> Expansion {
+        Expansion::default()
+    }
+
     fn validate(&self) -> Vec<Diagnostic>;
 
     /// Guesses which of the `valid` fields the user meant when they wrote the unknown field `name` at `path`.
@@ -120,6 +129,10 @@ impl DocumentSchema for Spec {
     const OUTLINE: &str = "sections such as `frontends` and `backends`";
     const MAX_VALUES: usize = MAX_SPEC_VALUES;
 
+    fn expand(root: &mut Value) -> Expansion {
+        https::expand(root)
+    }
+
     fn validate(&self) -> Vec<Diagnostic> {
         validate::validate(self)
     }
@@ -131,7 +144,7 @@ impl DocumentSchema for Spec {
 
 /// Parses and validates `text`, and returns the result with its number of values.
 pub(super) fn parse_document<T: DocumentSchema>(text: &str) -> Result<(T, usize), Diagnostics> {
-    let value =
+    let mut value =
         parse_yaml(text, T::MAX_VALUES).map_err(|errors| paste_artifact(text).unwrap_or(errors))?;
     let value_count = count_values(&value);
     if !value.is_object() {
@@ -142,6 +155,7 @@ pub(super) fn parse_document<T: DocumentSchema>(text: &str) -> Result<(T, usize)
         }
         .into());
     }
+    let mut diagnostics = T::expand(&mut value).errors;
     let document: T = match serde_path_to_error::deserialize(value) {
         Ok(document) => document,
         Err(error) => {
@@ -152,7 +166,7 @@ pub(super) fn parse_document<T: DocumentSchema>(text: &str) -> Result<(T, usize)
             }));
         }
     };
-    let diagnostics = document.validate();
+    diagnostics.extend(document.validate());
     if diagnostics.is_empty() {
         return Ok((document, value_count));
     }

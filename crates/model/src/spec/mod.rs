@@ -23,6 +23,7 @@ mod global;
 mod haproxy_cfg;
 mod headers;
 mod host;
+mod https;
 mod incremental;
 mod kubernetes;
 mod load;
@@ -43,6 +44,7 @@ mod rollout_warnings;
 mod route;
 mod route_test;
 mod schema_errors;
+mod server_entry;
 mod server_limit;
 mod sign_in;
 mod source;
@@ -85,6 +87,7 @@ pub use global::{Defaults, Global, Mode, Timeouts};
 pub use haproxy_cfg::wrap_haproxy_cfg;
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
 pub use host::{HostPattern, host_covers, normalize_host};
+pub use https::Https;
 pub use incremental::{item_line_range, load_incremental, server_line_range};
 pub use kubernetes::{KubernetesAddress, KubernetesSource, ServicePort, Via, is_kubernetes_name};
 pub use load::{
@@ -113,6 +116,7 @@ pub use route::{
 };
 pub(crate) use route::{rule_key, specificity};
 pub use route_test::{ClientProtocol, RequestTarget, RouteTest};
+pub use server_entry::{expand_server_strings, server_entries, server_mapping};
 pub use server_limit::{FleetLimit, ServerLimit};
 pub use sign_in::{
     ClaimValue, Claims, GITHUB_ISSUER, SignInDenial, SignInPermissions, SignInProvider, SignInRole,

@@ -22,26 +22,31 @@ pub(super) struct Positions {
     /// The number of the first source line of each *block*. A block is a multi-line string whose lines appear unchanged
     /// in the source, as in a YAML literal (`|`).
     blocks: BTreeMap<String, u64>,
+    /// For each value that a preset implies, the path of the written field that implies it.
+    origins: BTreeMap<String, String>,
 }
 
 impl Positions {
+    pub(super) fn with_origins(self, origins: BTreeMap<String, String>) -> Self {
+        Self { origins, ..self }
+    }
+
     /// Returns the position of `path`, or of its nearest ancestor that appears in the text.
     pub(super) fn nearest(&self, path: &str) -> Option<Position> {
-        let mut path = path;
-        loop {
-            if let Some(position) = self.values.get(path) {
-                return Some(*position);
-            }
-            path = &path[..path.rfind(['.', '['])?];
-        }
+        ancestors(path).find_map(|path| self.values.get(path).copied())
     }
 
     pub(super) fn key_position(&self, path: &str) -> Option<Position> {
         self.keys.get(path).copied()
     }
 
-    /// Sets the diagnostic's line and column from its path, unless the line is already set.
+    /// Sets the diagnostic's line and column from its path, unless the line is already set. A diagnostic about an
+    /// implied value moves to the field that implies the value.
     pub(super) fn locate(&self, mut diagnostic: Diagnostic) -> Diagnostic {
+        let origin = ancestors(&diagnostic.path).find_map(|path| self.origins.get(path));
+        if let Some(origin) = origin {
+            diagnostic.path.clone_from(origin);
+        }
         if diagnostic.line.is_none() {
             (diagnostic.line, diagnostic.column) = self.nearest(&diagnostic.path).unzip();
         }
@@ -63,6 +68,11 @@ impl Positions {
         }
         located
     }
+}
+
+/// Returns `path`, followed by the paths of its parents.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| path.get(..path.rfind(['.', '['])?))
 }
 
 /// An untyped YAML value whose children have source positions.

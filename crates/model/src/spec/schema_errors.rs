@@ -30,10 +30,11 @@ pub(super) fn collect_errors<T: DocumentSchema>(
     root: &Node,
     first: PathError,
 ) -> Vec<Diagnostic> {
-    // The empty slice omits the spec's source text. `positions` needs it only for errors inside multi-line strings.
-    let positions = root.positions(&[]);
-    let mut diagnostics = Vec::new();
     let mut value = root.to_value();
+    let origins = T::expand(&mut value).origins;
+    // The empty slice omits the spec's source text. `positions` needs it only for errors inside multi-line strings.
+    let positions = root.positions(&[]).with_origins(origins);
+    let mut diagnostics = Vec::new();
     let is_small_enough_to_retry = count_values(&value) < MAX_VALUES_FOR_RECOVERY;
     let mut repairs = Repairs::default();
     let mut error = first;

@@ -6,7 +6,7 @@ use hafleet_kit::suggest::closest_match;
 type Suggestion = (&'static str, &'static [&'static str], &'static str);
 
 /// Maps the terms of HAProxy and other programs to spec fields.
-const SYNONYMS: [Suggestion; 42] = [
+const SYNONYMS: [Suggestion; 43] = [
     (
         "frontends",
         &[
@@ -45,6 +45,7 @@ const SYNONYMS: [Suggestion; 42] = [
         &["rate_limit", "limit", "limits", "throttle"],
         "rate_limits",
     ),
+    ("frontends", &["tls", "ssl", "acme"], "https"),
     ("frontends", &["gzip", "compress"], "compression"),
     (
         "frontends",

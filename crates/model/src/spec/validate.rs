@@ -3,7 +3,7 @@
 //! Validation is pure, and continues after an error so that all errors are reported. `haproxy -c` remains the final
 //! check, but these rules run earlier, and their errors refer to spec fields instead of `haproxy.cfg` lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ mod teams;
 pub use load_balancers::validate_load_balancer;
 
 use super::{
-    Backend, BindAddress, Cookie, Diagnostic, ErrorPages, HealthCheck, HealthCheckType, Mode,
-    RouteTest, Server, ServerLimit, Spec, SpecFile,
+    AcmeDirectory, Backend, BindAddress, Cookie, Diagnostic, ErrorPages, HealthCheck,
+    HealthCheckType, Mode, RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
 pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
@@ -40,6 +40,7 @@ pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
     validator.check_top_level();
     validator.check_files();
     validator.check_global();
+    validator.check_https_issuers();
     for (index, frontend) in spec.frontends.iter().enumerate() {
         validator.check_frontend(&format!("frontends[{index}]"), frontend);
     }
@@ -138,6 +139,8 @@ struct Validator<'a> {
     backend_modes: BTreeMap<&'a str, Option<Mode>>,
     /// Whether `global.raw` has a `log` line.
     has_global_log: bool,
+    /// The `issuers` of the `https` presets that have been checked. Certificates and teams have copies of these lists.
+    preset_issuers: HashSet<&'a [AcmeDirectory]>,
     diagnostics: Vec<Diagnostic>,
 }
 
@@ -148,6 +151,7 @@ impl<'a> Validator<'a> {
             spec,
             backend_modes: BTreeMap::new(),
             has_global_log: false,
+            preset_issuers: HashSet::new(),
             diagnostics: Vec::new(),
         }
     }
@@ -553,7 +557,8 @@ impl<'a> Validator<'a> {
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
-            for (bind_index, bind) in frontend.binds.iter().enumerate() {
+            let deferred = frontend.deferred_tls_bind();
+            for (bind_index, bind) in frontend.binds.iter().chain(&deferred).enumerate() {
                 let path = format!("frontends[{index}].binds[{bind_index}]");
                 let key = |address: BindAddress| (bind.port, address.to_string());
                 let conflict = match bind.address {

@@ -33,6 +33,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(stripped_scheme_warnings(spec));
     warnings.extend(variable_warnings(spec));
     warnings.extend(changed_host_warnings(spec));
+    warnings.extend(uncovered_services_warning(spec));
     spec.visit_rules(|path, conditions| {
         warnings.extend(literal_asterisk_warnings(path, conditions));
     });
@@ -67,6 +68,15 @@ fn literal_asterisk_warnings(path: &str, conditions: &Conditions<'_>) -> Vec<Dia
         }
     }
     warnings
+}
+
+/// Warns if etcd services use a frontend with the `https` preset, which orders no certificates for their hosts.
+fn uncovered_services_warning(spec: &Spec) -> Option<Diagnostic> {
+    let name = spec.discovery.services.as_ref()?.frontend.as_ref()?;
+    let frontend = spec.frontends.iter().find(|other| other.name == *name)?;
+    let message = "`https` redirects the services' hosts to HTTPS, but orders no certificates for them: cover those \
+        hosts in `certificates`, or give each service a `cert`";
+    (frontend.https.is_some()).then(|| Diagnostic::new("discovery.services.frontend", message))
 }
 
 /// Warns about frontends that change the `Host` header, and then select a route by host.

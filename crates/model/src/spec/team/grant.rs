@@ -27,8 +27,14 @@ const FRAMING_HEADERS: [&str; 6] = [
 ];
 
 /// Reports everything in the `parts` of `team` that is not permitted. `spec` is the admin's spec, before the merge.
-pub(super) fn grant_errors(spec: &Spec, team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
-    let mut errors = quota_errors(team, parts);
+/// `implied_names` is the number of certificates that the frontend's `https` orders for these parts.
+pub(super) fn grant_errors(
+    spec: &Spec,
+    team: &Team,
+    parts: &[Arc<LoadedPart>],
+    implied_names: usize,
+) -> Vec<Diagnostic> {
+    let mut errors = quota_errors(team, parts, implied_names);
     for loaded in parts {
         let part = &loaded.part;
         let part_errors = host_errors(team, part)
@@ -152,12 +158,12 @@ fn missing_tls_error(spec: &Spec, team: &Team, part: &Part) -> Option<Diagnostic
         "frontend {} has no TLS bind to serve the certificate: ask an admin to add one",
         frontend.name
     );
-    let has_tls = frontend.binds.iter().any(|bind| bind.tls.is_some());
+    let has_tls = frontend.https.is_some() || frontend.binds.iter().any(|bind| bind.tls.is_some());
     (!has_tls).then(|| Diagnostic::new("certificates", message))
 }
 
 /// Reports each exceeded quota. The errors have no field path, because a quota covers all of the team's parts.
-fn quota_errors(team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
+fn quota_errors(team: &Team, parts: &[Arc<LoadedPart>], implied_names: usize) -> Vec<Diagnostic> {
     let parts = || parts.iter().map(|loaded| &loaded.part);
     let backends = || parts().flat_map(|part| &part.backends);
     let servers = backends().map(|backend| backend.servers.len() + backend.sources.len());
@@ -173,7 +179,7 @@ fn quota_errors(team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
         .chain(host_policies().map(|policy| policy.rate_limits.len()));
     let certificates = parts().flat_map(|part| &part.certificates);
     let certificates: BTreeSet<_> = certificates.map(|certificate| &certificate.names).collect();
-    let names = certificates.into_iter().flatten().count();
+    let names = certificates.into_iter().flatten().count() + implied_names;
     let quotas = team.quotas;
     let usage = [
         ("parts", parts().count(), quotas.parts),
@@ -187,8 +193,12 @@ fn quota_errors(team: &Team, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
         .into_iter()
         .filter(|(_, used, quota)| *used > *quota as usize);
     let errors = exceeded.map(|(field, used, quota)| {
+        let cause = match (field, implied_names) {
+            ("certificate_names", 1..) => " (the frontend's `https` orders one for each host)",
+            _ => "",
+        };
         let message = format!(
-            "team {} would have {used} {}, but its quota is {quota}: remove some, or ask an admin to raise `quotas.{field}`",
+            "team {} would have {used} {}{cause}, but its quota is {quota}: remove some, or ask an admin to raise `quotas.{field}`",
             team.name,
             field.replace('_', " ")
         );

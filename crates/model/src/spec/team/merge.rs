@@ -11,6 +11,7 @@ use jiff::Timestamp;
 
 use super::conflicts::{conflicts, proxy_names};
 use super::grant::grant_errors;
+use super::https::{ImpliedCertificate, implied_certificates};
 use super::{LoadedPart, Part, PartId};
 use crate::spec::route::specificity;
 use crate::spec::validate::certificate_errors;
@@ -49,6 +50,7 @@ pub(in crate::spec) struct MergedParts {
     unmerged: Spec,
     /// Sorted by ID, which keeps each team's parts together.
     parts: Vec<Arc<LoadedPart>>,
+    implied_certificates: Vec<ImpliedCertificate>,
     /// The items that the parts added to each list, by the list's path, such as `frontends[0].routes`.
     added: BTreeMap<String, AddedItems>,
 }
@@ -111,13 +113,14 @@ impl LoadedSpec {
             })
         });
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
-        Diagnostics::check(part_errors(&self.spec, &parts))?;
+        let implied_certificates = check_parts(&self.spec, &parts)?;
         let mut merged = MergedParts {
             unmerged: Spec {
                 parts: PartRecords::new(),
                 ..self.spec.clone()
             },
             parts,
+            implied_certificates,
             added: BTreeMap::new(),
         };
         merged.add_backends(&mut self.spec);
@@ -158,10 +161,14 @@ impl LoadedSpec {
     }
 }
 
-/// Reports unknown teams, grant violations and conflicts. `parts` must be sorted by ID.
-fn part_errors(spec: &Spec, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
+/// Reports unknown teams, grant violations and conflicts. `parts` must be sorted by ID. Returns the certificates
+/// that `https` presets imply for valid parts.
+fn check_parts(
+    spec: &Spec,
+    parts: &[Arc<LoadedPart>],
+) -> Result<Vec<ImpliedCertificate>, Diagnostics> {
     let reserved = proxy_names(spec);
-    let mut errors = Vec::new();
+    let (mut errors, mut all_implied) = (Vec::new(), Vec::new());
     for team_parts in parts.chunk_by(|a, b| a.id().team() == b.id().team()) {
         let Some(first) = team_parts.first() else {
             continue;
@@ -178,10 +185,12 @@ fn part_errors(spec: &Spec, parts: &[Arc<LoadedPart>]) -> Vec<Diagnostic> {
             );
             continue;
         };
-        errors.extend(grant_errors(spec, team, team_parts));
+        let implied = implied_certificates(spec, team, team_parts, &mut errors);
+        errors.extend(grant_errors(spec, team, team_parts, implied.len()));
         errors.extend(conflicts(team_parts, &reserved));
+        all_implied.extend(implied);
     }
-    errors
+    Diagnostics::check(errors).map(|()| all_implied)
 }
 
 impl MergedParts {
@@ -269,9 +278,13 @@ impl MergedParts {
     /// The admin's certificates stay first, because HAProxy uses a bind's first certificate for unknown hosts.
     fn add_certificates(&mut self, spec: &mut Spec) {
         let mut entries = BTreeMap::new();
-        for (certificate, origin) in
-            items_with_origins(&self.parts, |part| part.certificates.iter())
-        {
+        let listed = items_with_origins(&self.parts, |part| part.certificates.iter().cloned());
+        let implied = self.implied_certificates.iter().map(|implied| {
+            let part = Arc::clone(&implied.part);
+            let index = part.part.certificates.len();
+            (implied.to_certificate(), Origin { part, index })
+        });
+        for (certificate, origin) in listed.into_iter().chain(implied) {
             if let Some(team) = self.unmerged.team(origin.part.id().team()) {
                 let entry = certificate.to_spec_entry(team);
                 let key = (&team.frontend, entry.name().to_owned());
@@ -281,7 +294,11 @@ impl MergedParts {
         for (frontend_name, certificate) in entries.keys() {
             let frontends = spec.frontends.iter_mut();
             let frontends = frontends.filter(|frontend| frontend.name == **frontend_name);
-            let binds = frontends.flat_map(|frontend| &mut frontend.binds);
+            let binds = frontends.flat_map(|frontend| {
+                let deferred = frontend.deferred_tls_bind();
+                frontend.binds.extend(deferred);
+                &mut frontend.binds
+            });
             for tls in binds.filter_map(|bind| bind.tls.as_mut()) {
                 tls.certificates.push(certificate.clone());
             }

@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod grant;
+mod https;
 mod merge;
 mod part;
 mod part_file;
@@ -42,7 +43,7 @@ pub struct Team {
     /// Whether members may watch the live requests that are routed to the team's backends, including client addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub view_traffic: bool,
-    /// The ACME CAs for the team's certificates. Defaults to Let's Encrypt.
+    /// The ACME CAs for the team's certificates. Defaults to those of the frontend's `https`, or else to Let's Encrypt.
     #[serde(
         default = "AcmeCertificate::default_issuers",
         skip_serializing_if = "AcmeCertificate::is_default"
@@ -67,7 +68,7 @@ pub struct Quotas {
     pub rules: u32,
     /// The maximum number of rate limits. Each can take about 30 MB of memory on every node.
     pub rate_limits: u32,
-    /// The maximum number of names in all certificates.
+    /// The maximum number of names in all certificates, including those that the frontend's `https` orders.
     pub certificate_names: u32,
 }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{Team, is_valid_name};
 use crate::ParseValueError;
 use crate::spec::policy::with_policy;
+use crate::spec::server_entry::{self, ServerEntry};
 use crate::spec::{
     Access, AcmeCertificate, Backend, CertificateKey, Challenge, Conditions, Cookie,
     DiscoveredServers, DnsRecord, DnsSource, ErrorPages, HashType, HealthCheck, HostPolicy, Mode,
@@ -303,8 +304,10 @@ with_policy! {
         /// Whether each load balancer prefers the servers in its own zone.
         #[serde(default)]
         pub prefer_own_zone: bool,
-        /// Static servers. Each `address` must be an IP address within the team's networks.
-        #[serde(default)]
+        /// Static servers, each a mapping or the string `ADDRESS:PORT`. Each address must be an IP address within the
+        /// team's networks.
+        #[serde(default, deserialize_with = "server_entry::deserialize_list")]
+        #[schemars(with = "Vec<ServerEntry>")]
         pub servers: Vec<Arc<Server>>,
         /// DNS names that provide additional servers. Addresses outside the team's networks are ignored.
         #[serde(default)]

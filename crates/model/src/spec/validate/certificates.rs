@@ -103,7 +103,19 @@ impl Validator<'_> {
         }
     }
 
+    pub(super) fn check_https_issuers(&mut self) {
+        for (index, frontend) in self.spec.frontends.iter().enumerate() {
+            if let Some(https) = &frontend.https {
+                self.check_acme_cas(&format!("frontends[{index}].https"), &https.issuers);
+                self.preset_issuers.insert(&https.issuers);
+            }
+        }
+    }
+
     pub(super) fn check_acme_cas(&mut self, path: &str, issuers: &[AcmeDirectory]) {
+        if self.preset_issuers.contains(issuers) {
+            return;
+        }
         if issuers.is_empty() {
             let message =
                 "the list is empty: add an ACME CA, or omit the field to use Let's Encrypt";

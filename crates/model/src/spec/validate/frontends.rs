@@ -22,7 +22,7 @@ impl Validator<'_> {
         if frontend.binds.is_empty() {
             self.error(
                 format!("{path}.binds"),
-                "the list is empty: add at least one bind, such as `- port: 8080`",
+                "the list is empty: add at least one bind, such as `- port: 8080`, or set `https: auto`",
             );
         }
         for (index, bind) in frontend.binds.iter().enumerate() {

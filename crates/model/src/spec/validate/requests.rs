@@ -106,6 +106,7 @@ impl Validator<'_> {
             tls.is_some_and(|tls| tls.client_header.is_some())
         });
         let http_fields = [
+            ("https", frontend.https.is_some()),
             ("redirects", !frontend.redirects.is_empty()),
             ("forwarded", frontend.forwarded.is_some()),
             ("rate_limits", !frontend.rate_limits.is_empty()),
