@@ -172,7 +172,10 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("backend remove", &["hafleet backend remove api --wait 30s"]),
     (
         "server add",
-        &["hafleet server add web/web3 10.0.0.3:8080 weight=50 --wait 30s"],
+        &[
+            "hafleet server add web/web3 10.0.0.3:8080 weight=50 --wait 30s",
+            "hafleet server add web/10.0.0.4:8080",
+        ],
     ),
     (
         "server set",
@@ -253,6 +256,13 @@ const EXAMPLES: &[(&str, &[&str])] = &[
             "hafleet check health",
             "hafleet check up web --warn-below 80%",
             "hafleet check rolling-restart web --at-a-time 2",
+        ],
+    ),
+    (
+        "spec expand",
+        &[
+            "hafleet spec expand shop.yaml",
+            "hafleet spec expand fleet --in-place",
         ],
     ),
     ("spec render", &["hafleet spec render shop.yaml"]),

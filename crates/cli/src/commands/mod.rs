@@ -52,6 +52,7 @@ pub(crate) mod server_list;
 pub(crate) mod sources;
 pub(crate) mod spec;
 pub(crate) mod spec_args;
+mod spec_expand;
 mod spec_export;
 pub(crate) mod status;
 pub(crate) mod support;

@@ -1,4 +1,4 @@
-//! `hafleet spec get|history|diff|explain|schema|examples`: the read-only `spec` subcommands.
+//! `hafleet spec get|history|diff|explain|expand|schema|examples`: the `spec` subcommands that leave the fleet unchanged.
 
 use hafleet_api::v1;
 use hafleet_model::Spec;
@@ -6,7 +6,7 @@ use hafleet_model::spec::{EXAMPLES, Example, Part};
 use serde_json::Value;
 
 use super::spec_args::SpecCommand;
-use super::{spec_export, trace};
+use super::{spec_expand, spec_export, trace};
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
@@ -63,6 +63,7 @@ pub(crate) async fn run(
             let revision = revision.map(|revision| revision.to_string());
             trace::show(&mut client, &revision.unwrap_or_default(), printer).await
         }
+        SpecCommand::Expand(args) => spec_expand::run(&args, target, printer).await,
         SpecCommand::Schema { part } => {
             let schema: Value = match part {
                 true => Part::json_schema(),

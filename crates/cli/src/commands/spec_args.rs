@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
 use hafleet_model::Revision;
 use hafleet_model::spec::EXAMPLES;
 
@@ -67,6 +67,18 @@ pub(crate) enum SpecCommand {
     },
     /// Print the haproxy.cfg generated from a spec
     Render(RenderArgs),
+    /// Print a spec with its presets and shorthands expanded, in a form that 0.5.0 accepts
+    Expand(ExpandArgs),
     /// Convert a haproxy.cfg to a spec. Lines with no equivalent spec field are kept as raw text
     Import(ImportArgs),
+}
+
+/// Options of `spec expand`.
+#[derive(Debug, Args)]
+pub(crate) struct ExpandArgs {
+    /// A spec (YAML or JSON), a spec directory with its parts, or - for standard input [default: the fleet's spec]
+    pub file: Option<PathBuf>,
+    /// Rewrite the spec and its parts instead of printing them. Changed files lose their comments
+    #[arg(long, requires = "file")]
+    pub in_place: bool,
 }

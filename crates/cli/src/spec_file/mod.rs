@@ -176,6 +176,11 @@ impl SpecFile {
         }
     }
 
+    /// Wraps a spec that is not from a file. `name` identifies it in errors.
+    pub(crate) fn from_text(name: String, text: String) -> Self {
+        Self::from_spec(Path::new(""), SourceFile { name, text })
+    }
+
     fn from_cfg_files(cfg_files: Vec<SourceFile>) -> Self {
         let name = cfg_files.first().map(|first| first.name.clone());
         let mut file = Self {

@@ -15,6 +15,7 @@ mod condition;
 mod diagnostic;
 mod dns_check_warnings;
 mod examples;
+mod expand;
 mod exposure;
 mod failover;
 mod file;
@@ -79,6 +80,7 @@ pub use certificate::{
 pub use condition::{Condition, Conditions, NamedValues, Pattern, ValueMatch};
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};
+pub use expand::{ExpandedSpec, NewerField};
 pub use exposure::{exposures, rule_exposures};
 pub use failover::Failover;
 pub use file::{AttachedFile, SpecFile};

@@ -13,7 +13,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserializer, Error, MapAccess, Unexpected, Visitor};
 use serde::{Deserialize, Serialize};
 
-pub(super) use expansion::{Expansion, expand};
+pub(super) use expansion::{Expansion, append, expand};
 
 use super::validate::is_host_pattern;
 use super::{

@@ -155,6 +155,12 @@ impl LoadedSpec {
         self.merged.iter().flat_map(|merged| &merged.parts)
     }
 
+    /// Returns the certificates that `https` presets imply for the merged parts.
+    pub(in crate::spec) fn implied_certificates(&self) -> &[ImpliedCertificate] {
+        let merged = self.merged.as_ref();
+        merged.map_or(&[], |merged| &merged.implied_certificates)
+    }
+
     pub fn part(&self, id: &PartId) -> Option<&Arc<LoadedPart>> {
         let parts = &self.merged.as_ref()?.parts;
         parts.get(parts.binary_search_by_key(&id, |part| part.id()).ok()?)
