@@ -197,6 +197,9 @@ fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some(faults::RUN_ARGUMENT) {
+        return faults::execute_one();
+    }
     hafleet_tests::deadline::poll_eagerly();
     // The `node` benchmarks run this binary again as their helper process.
     if std::env::args().nth(1).as_deref() == Some(node::HELPER_ARGUMENT) {

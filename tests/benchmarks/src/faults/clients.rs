@@ -19,6 +19,8 @@ use crate::locked;
 
 /// The address on which the files in `proxies` listen.
 pub(super) const PROXY_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 99, 0, 1), 8080);
+/// The greatest delay of a request by its client. A longer one makes the run invalid.
+pub(super) const MAX_CLIENT_LAG: Duration = Duration::from_millis(200);
 const MAX_IDLE_CONNECTIONS: usize = 8;
 
 const MISBEHAVING_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 99, 3, 1);
@@ -49,6 +51,7 @@ struct Clients {
 }
 
 /// Sends each request when it is due after `start`, without waiting for earlier responses and without retries.
+/// Stops after a request that exceeds [`MAX_CLIENT_LAG`].
 pub(super) async fn send_requests(
     scenario: &Scenario,
     requests: Vec<Request>,
@@ -63,9 +66,13 @@ pub(super) async fn send_requests(
     for (number, request) in requests.into_iter().enumerate() {
         let due = start + request.due;
         sleep_until(due).await;
+        let is_late = due.elapsed() > MAX_CLIENT_LAG;
         tasks.push(tokio::spawn(
             Arc::clone(&clients).send(number, request, due),
         ));
+        if is_late {
+            break;
+        }
     }
     let mut outcomes = Vec::new();
     for task in tasks {

@@ -21,18 +21,18 @@ mod testbed;
 use std::thread;
 
 use clap::Args;
-use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::measurement::Measurement;
 use proxy::{Contender, Product};
 use scenario::{Group, SCENARIOS};
 use schedule::Run;
+pub(crate) use schedule::{RUN_ARGUMENT, execute_one};
 use targets::Results;
 
 /// The options of the `faults` group.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Columns of the `faults` group, such as `plain,resilient-3.4,nginx` (default: all)
+    /// Columns of the `faults` group, such as `plain,resilient-3.4,nginx` (default: all but the peers' minimal ones)
     #[arg(long, env = "PROXIES", value_delimiter = ',')]
     proxies: Vec<String>,
     /// Seeds per scenario for hafleet in the `faults` group
@@ -42,16 +42,12 @@ pub(crate) struct Options {
     #[arg(long, env = "PEER_SEEDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     peer_seeds: u64,
     /// Concurrent runs in the `faults` group
-    #[arg(long, env = "JOBS", default_value_t = 36)]
-    jobs: usize,
+    #[arg(long, env = "JOBS", default_value_t = 32)]
+    jobs: u16,
 }
 
 /// Runs the parts that the comma-separated list `parts` names, or all parts if it is empty. Prints Markdown tables.
 pub(crate) fn measure(parts: &str, options: &Options) -> Vec<Measurement> {
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).expect("the soft limit can be raised to the hard limit");
-
     let parts = Vec::from_iter(parts.split_terminator(','));
     let contenders = match validate_parts(&parts).and_then(|()| options.contenders()) {
         Ok(contenders) => contenders,
@@ -63,7 +59,7 @@ pub(crate) fn measure(parts: &str, options: &Options) -> Vec<Measurement> {
     let runs = options.runs(&contenders, is_selected);
     let mut results = Vec::new();
     if !runs.is_empty() {
-        let runs = schedule::execute_all(&runs, options.jobs);
+        let runs = schedule::execute_all(&runs, options.jobs.into());
         let (contenders, runs) = (&contenders[..], &runs[..]);
         for table in (Results { contenders, runs }).tables() {
             println!("{}", markdown::comparison(&table, contenders));
@@ -122,7 +118,9 @@ impl Options {
                 known.join(", ")
             ));
         }
-        if !self.proxies.is_empty() {
+        if self.proxies.is_empty() {
+            contenders.retain(|contender| contender.is_tuned || contender.product.is_hafleet());
+        } else {
             contenders.retain(|contender| self.proxies.contains(&contender.to_string()));
         }
         for contender in &contenders {

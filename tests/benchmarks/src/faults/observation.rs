@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hafleet_tests::request::RequestError;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::clients::Outcome;
+use super::clients::{MAX_CLIENT_LAG, Outcome};
 use super::plan::{Request, WARM_UP};
 use super::scenario::{Fault, Metric, Scenario};
 use super::servers::{Deliveries, Page};
@@ -16,8 +17,6 @@ use crate::measurement::percentile_ms;
 const IN_FLIGHT: Duration = Duration::from_millis(100);
 /// A request is *slow* if it fails or takes longer than this. It is below the slow server's shortest response time.
 const SLOW: Duration = Duration::from_millis(200);
-/// The greatest delay of any request by its client.
-const MAX_CLIENT_LAG: Duration = Duration::from_millis(200);
 /// The greatest median time that requests take to reach a server. A longer time means that the proxy waits for the CPU.
 const MAX_MEDIAN_FORWARDING_MS: f64 = 25.0;
 
@@ -31,11 +30,11 @@ pub(super) struct Recording<'a> {
 }
 
 /// The counts of one run, from the fault onwards.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(super) struct Observation {
     pub(super) requests: u32,
     /// The failed requests by cause, except those for the broken page.
-    pub(super) errors: BTreeMap<RequestError, u32>,
+    pub(super) errors: BTreeMap<String, u32>,
     pub(super) slow: u32,
     pub(super) lost_sessions: u32,
     pub(super) deliveries: u32,
@@ -81,7 +80,7 @@ impl Recording<'_> {
             if request.page != Page::Broken {
                 counts.slow += u32::from(outcome.error.is_some() || outcome.latency > SLOW);
                 if let Some(error) = outcome.error {
-                    *counts.errors.entry(error).or_default() += 1;
+                    *counts.errors.entry(error.to_string()).or_default() += 1;
                 }
             }
         }

@@ -243,8 +243,6 @@ fn check(name: &str, value: f64, limits: Vec<Limit>) -> Measurement {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_tests::request::RequestError;
-
     use super::*;
     use crate::faults::proxy::Product;
     use crate::faults::schedule::Run;
@@ -264,7 +262,7 @@ mod tests {
         for scenario in &SCENARIOS {
             for &(contender, failures) in runs {
                 let counts = failures.map(|failures| Observation {
-                    errors: [(RequestError::Reset, failures)].into(),
+                    errors: [("reset".to_owned(), failures)].into(),
                     ..Observation::default()
                 });
                 let run = Run {
