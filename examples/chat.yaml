@@ -7,8 +7,7 @@ rollout: {}
 defaults:
   # Retry safe requests, eject a server that fails requests, and keep serving if every health check fails.
   resilient: true
-  # `tunnel` is the WebSocket idle timeout. The application must send data more often than this.
-  timeouts: {http_request: 10s, tunnel: 1h}
+  timeouts: {http_request: 10s}
 
 global:
   # How long connections may stay open after a reload.

@@ -243,6 +243,7 @@ impl<'f> Rule<'f> {
                 .replace_path
                 .as_ref()
                 .map(|path| format!("with the path {path}")),
+            (route.timeouts.server).map(|timeout| format!("with a server timeout of {timeout}")),
         ];
         let policy = route
             .policy()

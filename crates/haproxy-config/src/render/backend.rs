@@ -23,6 +23,7 @@ use super::lines::{Line, Lines, Origin};
 use super::server::{RenderedServer, ServerSettings, render_server};
 use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::sticky_counters::StickyCounter;
+use super::timeouts::ExplicitTimeouts;
 use super::{
     HaproxyPlatform, early_rules, fail_open, global_defaults, grpc_check, maintenance, resilience,
     route_actions, validate_name,
@@ -54,6 +55,8 @@ pub struct RenderedBackend {
     pub backups: Vec<Arc<str>>,
     /// How long connections to a removed server may stay open.
     pub drain_timeout: Option<Duration>,
+    /// The shortest time for which a TCP session or a WebSocket may be idle.
+    pub tunnel_timeout: Duration,
     /// The name of the backend template from which HAProxy can create this backend at runtime, if there is one.
     pub template: Option<Arc<str>>,
     /// Whether clients get errors while the backend has no server. This is true if a frontend routes to the backend and
@@ -127,6 +130,7 @@ pub(super) struct BackendContext<'a> {
     /// Whether a raw `default-server` line, in `defaults` or the backend, limits connections.
     pub(super) has_default_maxconn: bool,
     pub(super) policies: BackendPolicies<'a>,
+    pub(super) timeouts: ExplicitTimeouts,
     /// The names of the backends to which a frontend sends requests.
     pub(super) routed_backends: &'a BTreeSet<&'a str>,
     /// The spec files that servers use as CA files.
@@ -223,6 +227,7 @@ pub(super) fn write_backend(
         servers: servers.by_name,
         backups,
         drain_timeout: backend.drain_timeout.map(TimeSpan::duration),
+        tunnel_timeout: context.timeouts.tunnel_timeout(context.policies.routes),
         template,
         needs_servers: backend.raw.is_empty()
             && context.routed_backends.contains(backend.name.as_str()),
@@ -263,6 +268,7 @@ fn write_settings(
         ..backend.timeouts.clone()
     };
     global_defaults::write_timeouts(lines, path, &timeouts);
+    context.timeouts.write_tunnel_defaults(lines, path);
     // The file name of each error page includes `page_owner`, which is normally the backend's name. But backends can
     // share a backend template only if their lines are equal. If HAProxy supports backend templates, all backends
     // therefore use the same `page_owner`.
@@ -299,6 +305,10 @@ fn write_settings(
     early_rules::write_raw_with_rules(lines, path, (&backend.raw, backend.mode), |lines| {
         if backend.mode == Mode::Http && has_tcp_rules {
             maintenance::write_rules(lines, path);
+        }
+        if backend.mode == Mode::Http {
+            let routes = context.policies.routes;
+            context.timeouts.write_rules(lines, path, routes);
         }
     });
 }

@@ -28,7 +28,7 @@ use super::sticky_counters::Allocation;
 use super::{
     AddressFamilies, CaptureLevel, RegexEngine, access, capture, client_certificates,
     connection_limit, early_rules, forwarded, global_defaults, headers, http3, paths, rate_limits,
-    redirect, request_log, validate_name,
+    redirect, request_log, timeouts, validate_name,
 };
 use crate::certificates::InstalledCertificates;
 
@@ -98,6 +98,7 @@ pub(super) fn write_frontend(
     }
     global_defaults::write_timeouts(lines, path, &frontend.timeouts);
     global_defaults::write_header_timeout(lines, path, frontend, context.defaults);
+    timeouts::write_client_keepalives(lines, path, frontend, context.defaults);
     write_error_pages(
         lines,
         path,

@@ -7,7 +7,8 @@ use crate::text::{keyword, plain_words};
 
 /// The default time that an old HAProxy process has to finish its connections after a reload.
 pub(super) const HARD_STOP_AFTER: TimeSpan = TimeSpan::from_secs(600);
-const CLIENT_TIMEOUT: TimeSpan = TimeSpan::from_secs(30);
+/// The default client and server timeout.
+pub(super) const INACTIVITY_TIMEOUT: TimeSpan = TimeSpan::from_secs(30);
 
 /// Writes the `global` section (Configuration Manual, section 3). With `needs_bind_capability`, HAProxy can still bind
 /// ports below 1024 after dropping root.
@@ -104,8 +105,8 @@ pub(super) fn write_defaults(lines: &mut Lines, global: &Global, defaults: &Defa
     let configured = &defaults.timeouts;
     let effective = Timeouts {
         connect: configured.connect.or(Some(TimeSpan::from_secs(5))),
-        client: configured.client.or(Some(CLIENT_TIMEOUT)),
-        server: configured.server.or(Some(TimeSpan::from_secs(30))),
+        client: configured.client.or(Some(INACTIVITY_TIMEOUT)),
+        server: configured.server.or(Some(INACTIVITY_TIMEOUT)),
         ..configured.clone()
     };
     write_timeouts(lines, "defaults", &effective);
@@ -164,7 +165,7 @@ pub(super) fn write_header_timeout(
     {
         return;
     }
-    let client = effective("client").unwrap_or_else(|| CLIENT_TIMEOUT.to_string());
+    let client = effective("client").unwrap_or_else(|| INACTIVITY_TIMEOUT.to_string());
     // A raw line may use an environment variable, whose value is unknown here.
     if client.chars().all(|c| c.is_ascii_alphanumeric()) {
         let origin = format!("{path}.timeouts");
@@ -174,7 +175,7 @@ pub(super) fn write_header_timeout(
 }
 
 /// Returns the value that a section gives to `timeout NAME`. Its `raw` lines come last, so they override `fields`.
-fn section_timeout(name: &str, fields: &Timeouts, raw: &[String]) -> Option<String> {
+pub(super) fn section_timeout(name: &str, fields: &Timeouts, raw: &[String]) -> Option<String> {
     let mut timeouts = last_lines_first(raw).filter(|line| keyword(line) == "timeout");
     let from_raw = timeouts.find_map(|line| match plain_words(line)[..] {
         ["timeout", keyword, value] if keyword == name => Some(value.to_owned()),

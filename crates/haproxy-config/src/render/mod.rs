@@ -56,6 +56,7 @@ mod split;
 mod sticky_counters;
 mod template;
 mod text_servers;
+mod timeouts;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -104,6 +105,7 @@ pub use server::RenderedServer;
 pub use server_keys::ServerHashKey;
 pub use spec_files::{RenderedSpecFile, SPEC_FILES_DIR};
 pub use text_servers::{TextBackend, TextBackends, TextServer, without_empty_slots};
+pub use timeouts::DEFAULT_TUNNEL_TIMEOUT;
 
 use aux_files::AuxFiles;
 use backend_policy::BackendPolicies;
@@ -503,6 +505,7 @@ fn write_backends(
         .map(str::trim_start)
         .any(|line| line.starts_with("default-server"));
     let inherits_server_maxconn = backend::sets_default_maxconn(&spec.defaults.raw);
+    let timeouts = timeouts::TimeoutResolver::new(spec);
 
     let mut backends = Vec::new();
     let mut needs_table = false;
@@ -521,6 +524,7 @@ fn write_backends(
             has_default_maxconn: inherits_server_maxconn
                 || backend::sets_default_maxconn(&backend.raw),
             policies: shared.policies_of(&backend.name),
+            timeouts: timeouts.resolve(backend),
             routed_backends: &routed_backends,
             ca_files,
             previous: previous_backends.get(backend.name.as_str()).copied(),

@@ -23,7 +23,7 @@ pub(super) fn node() -> NodeContext {
     }
 }
 
-fn render_yaml(text: &str) -> RenderedConfig {
+pub(super) fn render_yaml(text: &str) -> RenderedConfig {
     let loaded = load(text).unwrap();
     render(&loaded.spec, &node(), &InProcess).unwrap()
 }
@@ -134,6 +134,7 @@ backend app
     http-request set-var(txn.hafleet_maintenance) "src,map_ip('${HAFLEET_MAPS}/hafleet.maintenance-networks.map')"
     http-request deny deny_status 503 if { var(txn.hafleet_maintenance) -m found } { "be_name,concat(/backend/,txn.hafleet_maintenance,/),map_beg('${HAFLEET_MAPS}/hafleet.maintenance.map'),set-var(txn.hafleet_maintenance_s)" -m int gt 0 } || { var(txn.hafleet_maintenance) -m found } { "req.hdr(host),lower,field(1,:),rtrim(.),concat(/host/,txn.hafleet_maintenance,/),map_beg('${HAFLEET_MAPS}/hafleet.maintenance.map'),set-var(txn.hafleet_maintenance_s)" -m int gt 0 } || { var(txn.hafleet_maintenance) -m found } { "var(txn.hafleet_sent_host),concat(/host/,txn.hafleet_maintenance,/),map_beg('${HAFLEET_MAPS}/hafleet.maintenance.map'),set-var(txn.hafleet_maintenance_s)" -m int gt 0 }
     http-after-response set-header Retry-After %[var(txn.hafleet_maintenance_s)] if { var(txn.hafleet_maintenance_s) -m int gt 0 }
+    http-request set-timeout server 10m if { req.hdr(accept) -i -m beg text/event-stream }
     server a 192.0.2.1:8080 weight 50 maxconn 9 cookie a check inter 2s rise 2 fall 3 port 9000
     server b [2001:db8::2]:8080 weight 100 backup cookie b check inter 2s rise 2 fall 3 port 9000
     server c app.example.com:443 init-addr last,libc,none weight 100 cookie c ssl verify required ca-file @system-ca sni str(app.example.com) verifyhost app.example.com check inter 2s rise 2 fall 3 port 9000
@@ -142,6 +143,9 @@ backend app
 backend tcp
     mode tcp
     balance roundrobin
+    timeout tunnel 1h
+    option srvtcpka
+    srvtcpka-idle 60s
 
 listen stats
   bind 127.0.0.1:9999

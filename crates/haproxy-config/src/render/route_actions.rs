@@ -43,6 +43,7 @@ pub(super) fn tag(frontend: &str, route: &Route) -> Option<String> {
     let (policy, prefix) = (route.policy(), prefix_change(route));
     if policy.is_empty()
         && route.replace_path.is_none()
+        && route.timeouts.is_empty()
         && prefix.is_none_or(|(_, new)| new.is_empty())
     {
         return prefix.map(|(length, _)| length.to_string());
@@ -61,12 +62,12 @@ pub(super) fn tag(frontend: &str, route: &Route) -> Option<String> {
         policy.hsts,
         policy.cors,
     );
-    Some(short_digest(&(
-        prefix,
-        &route.replace_path,
-        headers,
-        limits,
-    )))
+    let actions = (prefix, &route.replace_path, headers, limits);
+    // Tags identify rate limit counters, so a route without timeouts keeps the tag that older agents give it.
+    Some(match route.timeouts.server {
+        Some(timeout) => short_digest(&(actions, timeout)),
+        None => short_digest(&actions),
+    })
 }
 
 /// Returns the value of `txn.hafleet_backend`: `BACKEND` or `BACKEND/TAG`. Backend names never contain a slash.

@@ -217,7 +217,7 @@ fn validate_routes(
                 let message = "a prefix can only be stripped for a structured backend: define the backend under `backends`";
                 lines.report_error(&format!("{origin}.strip_prefix"), message);
             } else if route_actions::tag(&frontend.name, route).is_some() {
-                let message = "a new path or a policy needs a structured backend: define the backend under `backends`";
+                let message = "a new path, a policy or a timeout needs a structured backend: define the backend under `backends`";
                 lines.report_error(&origin, message);
             }
         }

@@ -46,6 +46,7 @@ mod maintenance;
 mod new_servers;
 mod policies;
 mod protecting_rules;
+mod quiet_connections;
 mod real_world;
 mod reloading;
 mod removals;

@@ -189,6 +189,7 @@ fn any_part(port: u16) -> impl Strategy<Value = Value> {
         json!({"backend": "shop.app", "share": 50, "share_by": "cookie"}),
         json!({"respond": {"status": 418, "body": HOSTILE_TEXT}}),
         json!({"backend": "shop.app", "replace_path": "/private"}),
+        json!({"backend": "shop.app", "timeouts": {"server": "1ms"}}),
         json!({"backend": "shop.app", "replace_prefix": "/private", "request_headers": {"set": {"Host": "blog.example.com"}}}),
         json!({"backend": "shop.app", "request_headers": {"set": {"X-Forwarded-For": "192.0.2.1"}}}),
         with_policy(json!({"backend": "shop.app"})),

@@ -325,6 +325,7 @@ const FIELDS_0_6: &[&str] = &[
     ".frontends[].https",
     ".frontends[].redirects[].keep_query",
     ".frontends[].routes[].same_site",
+    ".frontends[].routes[].timeouts",
 ];
 
 /// The fields that specs had earlier, but parts only since 0.5.0.

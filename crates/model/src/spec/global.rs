@@ -83,7 +83,7 @@ pub struct Timeouts {
     /// The client inactivity timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<TimeSpan>,
-    /// The server inactivity timeout.
+    /// The server inactivity timeout. If it is not set, requests for event streams get 10m.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<TimeSpan>,
     /// The timeout for receiving the complete request headers (`http-request`).
@@ -95,7 +95,8 @@ pub struct Timeouts {
     /// The maximum time spent in the queue for a server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<TimeSpan>,
-    /// The inactivity timeout for a tunnel, such as a WebSocket, that is idle in both directions.
+    /// The inactivity timeout for a TCP session or a WebSocket that is idle in both directions. Defaults to 1h, unless
+    /// `client` or `server` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TimeSpan>,
     /// The timeout for a health check response.

@@ -114,7 +114,8 @@ pub use resilience::{Resilience, Retries, RetryOn, RetryPolicy};
 pub use rollout::{RolloutRules, StopAt, Then, Times, Wave};
 pub use rollout_warnings::canary_warnings;
 pub use route::{
-    FixedResponse, Redirect, RedirectScheme, RedirectTarget, Route, SameSite, ShareBy, Www,
+    FixedResponse, Redirect, RedirectScheme, RedirectTarget, Route, RouteTimeouts, SameSite,
+    ShareBy, Www,
 };
 pub(crate) use route::{rule_key, specificity};
 pub use route_test::{ClientProtocol, RequestTarget, RouteTest};

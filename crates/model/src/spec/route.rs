@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Condition;
 use super::condition::with_conditions;
 use super::policy::with_policy;
+use super::{Condition, TimeSpan};
 use crate::Digest;
 
 with_policy! {
@@ -49,6 +49,24 @@ with_policy! {
         /// The replacement for the whole path. The query is kept.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub replace_path: Option<String>,
+        /// Timeouts that override the backend's for this route (`http` mode only).
+        #[serde(default, skip_serializing_if = "RouteTimeouts::is_empty")]
+        pub timeouts: RouteTimeouts,
+    }
+}
+
+/// The timeouts that a route can set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct RouteTimeouts {
+    /// The server inactivity timeout, for example for a long poll.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server: Option<TimeSpan>,
+}
+
+impl RouteTimeouts {
+    pub fn is_empty(&self) -> bool {
+        self.server.is_none()
     }
 }
 

@@ -236,6 +236,7 @@ impl Validator<'_> {
         }
         self.check_shares(path, mode, route);
         self.check_rewrite(path, mode, route);
+        self.check_route_timeout(path, mode, route);
         self.check_service_policy(path, mode, route.policy());
 
         let destinations = [
@@ -346,6 +347,23 @@ impl Validator<'_> {
                 "no server receives the request: remove `respond`, or the changes to the request",
             );
         }
+    }
+
+    fn check_route_timeout(&mut self, path: &str, mode: Mode, route: &Route) {
+        let Some(timeout) = route.timeouts.server else {
+            return;
+        };
+        let message = if mode == Mode::Tcp {
+            "routes have no timeouts in mode tcp: set the backend's `timeouts.tunnel`"
+        } else if route.respond.is_some() {
+            "no server receives the request: remove `respond` or `timeouts`"
+        } else if timeout.duration().is_zero() {
+            // HAProxy would apply the backend's timeout instead.
+            "0s cannot disable a route's timeout: use 1ms to 24d"
+        } else {
+            return;
+        };
+        self.error(format!("{path}.timeouts.server"), message);
     }
 
     fn check_response(&mut self, path: &str, response: &FixedResponse) {
