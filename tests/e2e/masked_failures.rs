@@ -1,8 +1,12 @@
 //! Tests that retries, ejection and fail-open hide failures from clients, but not from `status` or traffic analysis.
 
+use std::process::Command;
+
 use hafleet_api::v1::problem::Level;
 use hafleet_tests::Fleet;
+use hafleet_tests::host::hafleet_binary;
 
+use crate::EXIT_FAILED;
 use crate::rollout_verdicts::{start_fleet, start_load};
 use crate::status_problems::{problems_seen_by, wait_problem};
 
@@ -17,7 +21,8 @@ fn backend(name: &str, second_port: u16, check_path: &str, fields: &str) -> Stri
 }
 
 /// Returns a spec whose frontend `web` has the fields `routing`. All ports of `application` pass a check of `/up`, and
-/// fail a check of `/down`. Port 8091 fails all other requests, and port 8092 fails those that arrive at node 2.
+/// fail a check of `/down`. Port 8091 fails all other requests, port 8092 fails those that arrive at node 2, and port 8093
+/// responds with status 404.
 fn spec(routing: &str, backends: &str) -> String {
     format!(
         "version: 1
@@ -25,10 +30,10 @@ global: {{threads: 1}}
 frontends:
   - {{name: web, binds: [{{address: node, port: 8080}}], raw: ['http-request set-header x-node %[dst]'], {routing}}}
   - name: application
-    binds: [{{address: 127.0.0.1, port: 8090}}, {{address: 127.0.0.1, port: 8091}}, {{address: 127.0.0.1, port: 8092}}]
+    binds: [{{address: 127.0.0.1, port: 8090}}, {{address: 127.0.0.1, port: 8091}}, {{address: 127.0.0.1, port: 8092}}, {{address: 127.0.0.1, port: 8093}}]
     raw:
       - http-request return status 200 if {{ path /up }}
-      - http-request return status 404 if {{ path /down }}
+      - http-request return status 404 if {{ path /down }} || {{ dst_port 8093 }}
       - http-request reject if {{ dst_port 8091 }} || {{ dst_port 8092 }} {{ req.hdr(x-node) -m str {NODE_2} }}
       - http-request return status 200
 backends:
@@ -36,8 +41,7 @@ backends:
     )
 }
 
-/// Ejection without retries, which HAProxy 2.6 would not count towards an ejection.
-const EJECTION: &str = "resilient: true, retries: {count: 0}, eject_after: 1";
+const EJECTION: &str = "resilient: true";
 
 fn wait_symptom(fleet: &Fleet, id: &str, subject: &str, symptom: &str) {
     wait_problem(fleet, id, |problem| {
@@ -48,17 +52,25 @@ fn wait_symptom(fleet: &Fleet, id: &str, subject: &str, symptom: &str) {
 #[test]
 #[ignore = "needs root"]
 fn status_reports_ejection_retries_and_fail_open() {
-    let backends = [
-        backend("everywhere", 8091, "/up", EJECTION),
-        backend("one-node", 8092, "/up", EJECTION),
-        backend("retried", 8091, "/up", "retries: {budget: 100}"),
-        backend("open", 8090, "/down", "resilient: true"),
-        "  - {name: dead, resilient: true, health_check: {type: tcp}, servers: [{name: s1, address: 127.0.0.1, port: 1}]}\n".to_owned(),
-    ];
-    let routing = "default_backend: open, routes: [{share: 25, backend: everywhere}, {share: 33, backend: one-node}, \
-                   {share: 50, backend: retried}]";
-    let fleet = start_fleet(2, &spec(routing, &backends.concat()));
+    let backends = |check_path| {
+        [
+            backend("everywhere", 8091, "/up", EJECTION),
+            backend("one-node", 8092, "/up", EJECTION),
+            backend("retried", 8091, "/up", "retries: {budget: 100}"),
+            backend("missing", 8093, "/up", EJECTION),
+            backend("open", 8090, check_path, "resilient: true"),
+            "  - {name: dead, resilient: true, health_check: {type: tcp}, servers: [{name: s1, address: 127.0.0.1, port: 1}]}\n".to_owned(),
+        ]
+        .concat()
+    };
+    let routing = "default_backend: open, routes: [{share: 20, backend: everywhere}, {share: 25, backend: one-node}, \
+                   {share: 33, backend: retried}, {share: 50, backend: missing}]";
+    let fleet = start_fleet(2, &spec(routing, &backends("/up")));
     let _load = start_load(&fleet, &[1, 2]);
+    fleet
+        .client()
+        .apply(&spec(routing, &backends("/down")), &[])
+        .expect_code(0);
     for (id, subject, symptom) in [
         (
             "server-failing",
@@ -76,6 +88,7 @@ fn status_reports_ejection_retries_and_fail_open() {
             "open",
             "failing open on all load balancers",
         ),
+        ("server-failing", "missing", "second returns far more 4xx"),
         ("backend-down", "dead", "no server up"),
     ] {
         wait_symptom(&fleet, id, subject, symptom);
@@ -90,9 +103,35 @@ fn status_reports_ejection_retries_and_fail_open() {
     }
 }
 
+#[test]
+#[ignore = "needs root"]
+fn roll_stops_at_an_updated_server_that_is_ejected() {
+    let backend = backend("app", 8091, "/up", EJECTION);
+    let fleet = start_fleet(1, &spec("default_backend: app", &backend));
+    let _load = start_load(&fleet, &[1]);
+    wait_symptom(&fleet, "server-failing", "app", "second is ejected");
+    // The ejected server goes first, and the command does not repair it.
+    let client = fleet.client();
+    let mut roll = Command::new(hafleet_binary());
+    roll.env("XDG_STATE_HOME", fleet.scratch().directory("state"));
+    roll.args([
+        "roll",
+        "app",
+        "--settle",
+        "100ms",
+        "--endpoint",
+        &client.endpoints[0],
+    ]);
+    roll.arg("--identity")
+        .args(&client.identity)
+        .args(["--", "true"]);
+    let output = client.run_command(roll).expect_code(EXIT_FAILED);
+    assert!(!output.stdout.contains("good: "), "{output:?}");
+    output.expect_stderr(&["second: fails requests since its update, and is ejected on n1"]);
+}
+
 mod long {
     use super::*;
-    use crate::EXIT_FAILED;
 
     #[test]
     #[ignore = "needs root"]

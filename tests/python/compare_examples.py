@@ -223,6 +223,7 @@ def observe(binary: str, example: str) -> list[tuple[int, Request, str]]:
     for backend in spec["backends"]:  # Without a cookie, leastconn's choice among the active servers depends on timing.
         active = "|".join(server["name"] for server in backend.get("servers", []) if not server.get("backup"))
         is_resilient = backend.get("resilient", spec.get("defaults", {}).get("resilient"))
+        # The preset of 0.5.0 implied leastconn.
         if active and backend.get("balance", "leastconn" if is_resilient else None) == "leastconn":
             results = [(p, r, text if "Cookie:" in str(r.options) else re.sub(active, backend["name"], text)) for p, r, text in results]
     return results

@@ -167,6 +167,11 @@ impl Files {
         self.dir.join("applied.json")
     }
 
+    /// Returns the file that lists the servers that fail-open keeps in use.
+    pub(crate) fn fail_open_path(&self) -> PathBuf {
+        self.dir().join("fail-open.json")
+    }
+
     /// Returns the path of the firewall marker. A reload can add temporary firewall rules that drop SYN packets. The
     /// marker lists the firewalls that may still contain such rules.
     pub(crate) fn firewall_marker(&self) -> PathBuf {

@@ -36,6 +36,8 @@ const PASSED_CHECKS: [&str; 3] = ["6", "9", "15"];
 const UNRESOLVED: &str = "32";
 /// The `srv_check_state` of a server whose health check is enabled.
 const CHECK_ENABLED: &str = "6";
+/// The `srv_op_state` of a server that is down.
+const STOPPED: &str = "0";
 /// The `srv_op_state` of a server in slow start.
 const STARTING: &str = "1";
 /// The `srv_op_state` of a server that is fully up.
@@ -45,7 +47,8 @@ const RUNNING: &str = "2";
 /// output. Rows that cannot be parsed are omitted.
 ///
 /// HAProxy cannot resume a slow start after a reload, so the agent raises the server's weight gradually instead. This
-/// is called a *ramp*. `slow_starts` holds the ramps that are already under way.
+/// is called a *ramp*. `slow_starts` holds the ramps that are already under way. `is_held` returns whether fail-open
+/// keeps a server in use.
 ///
 /// Returns the state file, and the ramps that continue in the new process.
 pub(crate) fn carry_over(
@@ -53,6 +56,7 @@ pub(crate) fn carry_over(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
     slow_starts: &SlowStarts,
+    is_held: impl Fn(&RenderedServer) -> bool,
     now: Instant,
 ) -> (String, SlowStarts) {
     let mut continuing = SlowStarts::default();
@@ -72,6 +76,9 @@ pub(crate) fn carry_over(
     let mut carried = format!("1\n# {column_names}\n");
     let mut options_by_backend: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     let desired_checks = desired.health_check_digests();
+    let backends = desired.backends().iter();
+    let failing_open = backends.filter(|backend| backend.resilience.fail_open);
+    let may_fail_open: BTreeSet<_> = failing_open.map(|backend| &*backend.name).collect();
     for line in lines {
         let row: Vec<&str> = line.split_whitespace().collect();
         let (Some(backend), Some(name)) =
@@ -104,7 +111,24 @@ pub(crate) fn carry_over(
             .or_insert_with(|| applied.servers.forms(&server.backend));
         let has_same_check = applied.checks.get(backend) == desired_checks.get(backend);
         let has_same_options = applied_options.get(name) == Some(&&*server.fixed_options);
-        if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
+        if !columns.matches_server(&row, server) {
+            continue;
+        }
+        // Without a row, a server falls at its first failed check, before fail-open can act. With a row that is up, it
+        // takes `fall` checks.
+        let passed_other_check = !has_same_check
+            && (has_same_options || server.address.is_some())
+            && columns.is_up(&row)
+            && !columns.has_failed_last_check(&row);
+        if may_fail_open.contains(backend)
+            && server.admin == AdminState::Ready
+            && server.is_checked
+            && (passed_other_check || is_held(server))
+        {
+            carried.push_str(&columns.untested_line(columns.get(&row, "be_id"), server, RUNNING));
+            continue;
+        }
+        if !has_same_check || !has_same_options {
             continue;
         }
         // Continue the agent's ramp, if there is one. If HAProxy itself is running a slow start, turn it into a ramp.
@@ -302,10 +326,7 @@ pub(crate) fn with_pending_servers(
             let must_wait = best.is_some_and(|best| best < readiness);
             match (must_wait, carried_row(server).is_some()) {
                 (true, false) => {
-                    let cells = column_names.split_whitespace();
-                    let cells = cells.map(|column| pending_server_cell(column, backend_id, server));
-                    pending_rows.push_str(&cells.collect::<Vec<_>>().join(" "));
-                    pending_rows.push('\n');
+                    pending_rows.push_str(&columns.untested_line(backend_id, server, STOPPED));
                     pending.push(ServerRef::for_server(server));
                 }
                 (false, true) => {
@@ -328,25 +349,6 @@ pub(crate) fn with_pending_servers(
         .filter(|line| admitted.is_empty() || !is_admitted(line))
         .collect();
     (text + &pending_rows, pending)
-}
-
-/// Returns the value of `column` for a server that awaits its first health check.
-fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &RenderedServer) -> String {
-    match column {
-        "be_id" => backend_id.unwrap_or("0").to_owned(),
-        "be_name" => server.backend.to_string(),
-        "srv_name" => server.name.to_string(),
-        "srv_addr" => server
-            .address
-            .map_or("-".to_owned(), |address| address.to_string()),
-        "srv_port" => server.port.to_string(),
-        "srv_uweight" | "srv_iweight" => server.weight.to_string(),
-        "srv_check_status" => INITIAL_CHECK.to_owned(),
-        "srv_check_state" => CHECK_ENABLED.to_owned(),
-        "srv_fqdn" | "srvrecord" | "srv_check_addr" | "srv_agent_addr" => "-".to_owned(),
-        // All other columns are 0. For `srv_op_state`, that means down.
-        _ => "0".to_owned(),
-    }
 }
 
 /// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Servers from SRV records are
@@ -500,6 +502,37 @@ impl<'a> Columns<'a> {
         if let Some(cell) = self.0.get(name).and_then(|index| row.get_mut(*index)) {
             *cell = value;
         }
+    }
+
+    /// Returns the line of a server that awaits its first health check in the operational state `state`.
+    fn untested_line(
+        &self,
+        backend_id: Option<&str>,
+        server: &RenderedServer,
+        state: &str,
+    ) -> String {
+        let address = server.address.map(|address| address.to_string());
+        let (port, weight) = (server.port.to_string(), server.weight.to_string());
+        let mut row = vec!["0"; self.0.values().max().map_or(0, |last| last + 1)];
+        for (column, value) in [
+            ("be_id", backend_id.unwrap_or("0")),
+            ("be_name", &server.backend),
+            ("srv_name", &server.name),
+            ("srv_addr", address.as_deref().unwrap_or("-")),
+            ("srv_port", &port),
+            ("srv_op_state", state),
+            ("srv_uweight", &weight),
+            ("srv_iweight", &weight),
+            ("srv_check_status", INITIAL_CHECK),
+            ("srv_check_state", CHECK_ENABLED),
+            ("srv_fqdn", "-"),
+            ("srvrecord", "-"),
+            ("srv_check_addr", "-"),
+            ("srv_agent_addr", "-"),
+        ] {
+            self.set(&mut row, column, value);
+        }
+        row.join(" ") + "\n"
     }
 
     /// Returns whether the server is up, although its last health check failed or it has had none.

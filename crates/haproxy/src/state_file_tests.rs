@@ -28,6 +28,7 @@ fn carried_state(reply: &str, before: &str, after: &str) -> String {
         &applied,
         &desired,
         &SlowStarts::default(),
+        |_| false,
         Instant::now(),
     );
     assert!(slow_starts.is_empty());
@@ -107,13 +108,21 @@ fn slow_start_continues_as_weight_ramp() {
     let row = ROW.replace(".1 0 0 7 7 99 8", ".1 1 0 100 100 50 15");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
-    let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
+    let (text, slow_starts) = carry_over(
+        &reply,
+        &applied,
+        &desired,
+        &SlowStarts::default(),
+        |_| false,
+        now,
+    );
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
     // A second reload follows 50 s later. HAProxy reports only 1 s since the last state change, but the agent
     // remembers when the slow start began. Half of the 200 s have passed, so the weight is 50.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 15 ", " 1 15 ");
-    let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
+    let (text, mut slow_starts) =
+        carry_over(&reply, &applied, &desired, &slow_starts, |_| false, later);
     assert!(text.contains(" 192.0.2.1 2 0 50 100 1 "), "{text}");
     let weights = slow_starts.advance(later + Duration::from_secs(100));
     assert_eq!(weights, [(ServerRef::new("app", "a"), 100)]);
@@ -131,7 +140,7 @@ proptest::proptest! {
         let (applied, desired) = (AppliedConfig::new(&rendered(&slow)), rendered(&slow));
         let starting = ROW.replace("192.0.2.1 0 0", "192.0.2.1 1 0").replace(" 99 ", &format!(" {time} "));
         for reply in [format!("{head}{rows}"), format!("{EMPTY}{ROW}{rows}"), format!("{EMPTY}{starting}")] {
-            let (carried, _) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), Instant::now());
+            let (carried, _) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), |_| false, Instant::now());
             proptest::prop_assert!(carried.starts_with("1\n# "), "{}", carried);
             for row in carried.lines().skip(2) {
                 let backend_and_name: Vec<_> = row.split(' ').skip(1).step_by(2).take(2).collect();

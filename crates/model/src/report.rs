@@ -567,7 +567,7 @@ pub struct DegradedBackend {
     pub backend: String,
     /// Whether no server is up. Clients get errors, unless `is_failing_open`.
     pub is_down: bool,
-    /// Whether the backend `is_down`, but serves most requests because it sends them to servers that are down.
+    /// Whether the backend `is_down`, but sends requests to servers that are down, and most of them do not fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_failing_open: bool,
     /// The number of servers that accept requests, including backups while they are in use.
@@ -604,7 +604,11 @@ pub struct MaskedFailures {
     pub ejected: Vec<String>,
     /// The first few servers that are not ejected, but whose requests persistently need retries.
     pub retried: Vec<String>,
-    /// The number of ejections since `since_ms`, including those of servers that are not listed.
+    /// The first few servers that persistently respond with status 4xx far more often than their peers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rejecting: Vec<String>,
+    /// The number of ejections since `since_ms`, including those of servers that are not listed. A lasting ejection
+    /// counts again every few seconds.
     pub ejections: u64,
     /// When the first failure occurred, in Unix milliseconds by the node's clock.
     pub since_ms: i64,

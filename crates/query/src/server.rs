@@ -6,11 +6,11 @@ use crate::statistics::Row;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerState {
-    /// `UP`: passes its health checks and receives traffic.
+    /// `UP` or `UP (ejected)`: passes its health checks.
     Up,
     /// `UP 1/3`: still receives traffic, but its latest checks failed.
     GoingDown,
-    /// `DOWN` or `DOWN (agent)`.
+    /// `DOWN`, `DOWN (agent)` or `DOWN (fail-open)`.
     Down,
     /// `DOWN 1/2`: receives no traffic yet, but its latest checks passed.
     GoingUp,
@@ -66,7 +66,7 @@ impl ServerState {
         let has_zero_weight = weight == Some("0");
         let (word, rest) = status.split_once(' ').unwrap_or((status, ""));
         let state = match (word, rest) {
-            ("UP", "") => Self::Up,
+            ("UP", rest) if rest.is_empty() || rest.starts_with('(') => Self::Up,
             // HAProxy 3.4 reports a counter such as `UP -8/3` for a new server, although no check has failed.
             ("UP", rest) if rest.starts_with(['-', '0']) => Self::Up,
             ("UP", _) => Self::GoingDown,

@@ -550,12 +550,7 @@ impl Analysis {
             Metric::Aborts => "transfers were aborted",
             // `Servers` cannot occur here, because the `canary` module raises and describes that alarm.
             Metric::Saturation | Metric::Servers => return format!("{proxy} has reached maxconn"),
-            Metric::Ejections => {
-                let count = test.counts.ejections;
-                return format!(
-                    "{proxy} ejected servers that failed requests ({count} in {seconds:.0} s)"
-                );
-            }
+            Metric::Ejections => return format!("{proxy} ejected servers that failed requests"),
             Metric::Traffic => {
                 let served = test.counts.served();
                 let usual = self.baseline.get(proxy).rate;

@@ -113,6 +113,11 @@ pub fn is_untested(check_status: &str) -> bool {
     check_status.trim_start_matches("* ") == "INI"
 }
 
+/// The `status` that an agent reports for a server that passes its health checks, but that it has ejected.
+pub const EJECTED: &str = "UP (ejected)";
+/// The `status` that an agent reports for a server that fails its health checks, but that fail-open keeps in use.
+pub const FAILING_OPEN: &str = "DOWN (fail-open)";
+
 /// The columns that identify a row, which every page must have.
 const KEY_COLUMNS: [&str; 3] = ["pxname", "svname", "type"];
 

@@ -56,6 +56,7 @@ use crate::health::activity::{self, ActivityHistory, ActivityLoop};
 use crate::health::backend_monitor::{self, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
 use crate::health::reach::{self, ReachMonitor};
+use crate::health::resilience::{self, ResilienceLoop};
 use crate::health::route_monitor::{self, RouteMonitor};
 use crate::health::status::StatusSource;
 use crate::health::traffic::TrafficTracker;
@@ -370,6 +371,11 @@ fn spawn_haproxy_loops(
     if let Some(blocklist_controller) = BlocklistController::new(&api.blocklist) {
         tasks.spawn_loop(blocklist_controller, blocklist::controller::SCHEDULE);
     }
+
+    tasks.spawn_loop(
+        ResilienceLoop::new(renderer.inspector.clone()),
+        resilience::SCHEDULE,
+    );
 
     let monitor = api.queries.monitor.clone();
     let traffic = TrafficTracker::open(api.fleet.clone(), monitor, &config.data_dir);

@@ -13,6 +13,7 @@ use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::{ApplyState, DegradedBackend, DegradedBackends};
+use hafleet_query::statistics::FAILING_OPEN;
 use hafleet_query::tally::required_up;
 use hafleet_query::{LastCheck, Row, RowKind, ServerState, Statistics};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::activity::ActivityHistory;
-use super::masked::{MaskedFailureTracker, is_ejected};
+use super::masked::MaskedFailureTracker;
 use super::traffic::TrafficTracker;
 
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(5_000, 60_000);
@@ -180,9 +181,12 @@ impl BackendMonitor {
     ) {
         let (now, now_ms) = (Instant::now(), jiff::Timestamp::now().as_millisecond());
         let masking = self.inspector.masking_backends();
-        let servers = pages.flat_map(|page| page.rows_of_kind(RowKind::Server));
-        for server in servers.filter(|server| masking.contains(server.proxy())) {
-            self.masked.observe(now, now_ms, pid, server);
+        for page in pages {
+            for (backend, servers) in group_by_backend(std::slice::from_ref(page)) {
+                if let Some(&are_comparable) = masking.get(backend) {
+                    (self.masked).observe((now, now_ms), pid, &servers, are_comparable);
+                }
+            }
         }
         self.masked.expire(now);
     }
@@ -239,21 +243,14 @@ impl BackendMonitor {
     fn record_backend(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let last_resorts = self.inspector.last_resorts(backend.proxy());
-        let mut statuses = server_statuses(servers, last_resorts.as_deref());
-        let fails_open = self.inspector.fails_open(backend.proxy());
-        // An ejected server passes its health checks, and is still used if no other server is up.
-        for server in &mut statuses {
-            if fails_open && is_ejected(server.row) {
-                server.state = ServerState::Up;
-            }
-        }
+        let statuses = server_statuses(servers, last_resorts.as_deref());
         let now_ms = jiff::Timestamp::now().as_millisecond();
         let expected_up = self.inspector.expected_up(backend.proxy());
         let mut failure = backend_failure(backend, &statuses, needs_servers, expected_up, now_ms);
         failure.take_if(|failure| self.is_caused_by_update(backend, failure));
         if let Some(failure) = &mut failure {
             failure.is_failing_open =
-                fails_open && failure.is_down && self.serves_while_down(backend.proxy(), &statuses);
+                failure.is_down && self.is_failing_open(backend.proxy(), servers);
             self.failure_starts.record_and_backdate(failure);
         }
         let snapshot = BackendSnapshot {
@@ -275,26 +272,27 @@ impl BackendMonitor {
             || (is_applying && is_new && failure.down.is_empty())
     }
 
-    /// Returns whether a backend that fails open serves most requests. Without recent requests, the previous result
-    /// stands. If there is none, the backend is assumed to serve if a health check has reached an application.
-    fn serves_while_down(&self, backend: &str, servers: &[ServerStatus<'_>]) -> bool {
+    /// Returns whether fail-open keeps `servers` in use, and most requests succeed. Without recent requests, the
+    /// previous result stands. If there is none, a server must have responded to its check.
+    fn is_failing_open(&self, backend: &str, servers: &[Row<'_>]) -> bool {
         let requests = self.traffic.latest_requests(backend);
         let previous = self.failure_starts.0.get(backend);
-        let mut down = servers
-            .iter()
-            .filter(|server| is_down(server.state))
-            .peekable();
+        let held = servers.iter().filter(|row| row.status() == FAILING_OPEN);
+        let mut checks = held.map(|row| LastCheck::from_row(*row).status).peekable();
         match previous.filter(|previous| previous.is_down) {
-            _ if down.peek().is_none() => false,
+            _ if checks.peek().is_none() => false,
             _ if requests.all > 0 => requests.fraction() < 0.5,
             Some(previous) => previous.is_failing_open,
-            None => down.any(|server| LastCheck::from_row(server.row).status.contains("L7")),
+            None => checks.any(|result| !result.ends_with("L7TOUT")),
         }
     }
 
     /// Returns whether the backend has its expected number of servers up, so that its server rows need not be fetched.
     /// The expected number comes from the spec if possible, and otherwise from the snapshot's `full_capacity`.
     fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
+        if self.inspector.overrides_health(backend.proxy()) {
+            return false;
+        }
         if let Some(expected_up) = self.inspector.expected_up(backend.proxy()) {
             return serving_count(backend) >= u64::from(expected_up);
         }

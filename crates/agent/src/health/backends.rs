@@ -109,7 +109,7 @@ impl BackendFailures<'_> {
         Some(self.with_cause(snapshot, base, &failures))
     }
 
-    /// Returns a warning if a node has no server up, but serves clients by failing open. The ID starts with
+    /// Returns a warning if a node has no server up, but fails open. The ID starts with
     /// `backend-down`, so that a change which breaks all health checks still counts as failed.
     fn failing_open_problem(&self, snapshot: &HealthSnapshot<'_>) -> Option<Problem> {
         let reports = self
@@ -122,7 +122,7 @@ impl BackendFailures<'_> {
         }
         let (name, location) = (self.name, self.describe_nodes(&nodes));
         let symptom = format!(
-            "{name} is failing open on {location}: no server passes its health check, but requests are still served"
+            "{name} is failing open on {location}: no server passes its health check, so requests go to servers that fail it"
         );
         let base = Problem {
             nodes: node_ids(&nodes),
@@ -140,12 +140,15 @@ impl BackendFailures<'_> {
             let Some(masked) = &failure.masked else {
                 continue;
             };
-            let ejected = masked.ejected.iter().map(|server| (server, "is ejected"));
-            let retried = masked
-                .retried
-                .iter()
-                .map(|server| (server, "needs retries"));
-            for key in ejected.chain(retried) {
+            let lists = [
+                (&masked.ejected, "is ejected"),
+                (&masked.retried, "needs retries"),
+                (&masked.rejecting, "returns far more 4xx than its peers"),
+            ];
+            let keys = lists.into_iter().flat_map(|(servers, treatment)| {
+                servers.iter().map(move |server| (server, treatment))
+            });
+            for key in keys {
                 nodes_by_server.entry(key).or_default().push(member);
                 nodes.push(member);
                 starts_ms.push(masked.since_ms);

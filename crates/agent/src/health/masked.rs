@@ -1,12 +1,13 @@
 //! Finds servers that pass their health checks but fail requests, while ejection and retries *mask* those failures.
 //!
-//! An ejection lasts only until the next health checks pass, so a bad server alternates between UP and DOWN. This
-//! module follows the servers' counters instead, and reports a server whose failures persist.
+//! It also finds a server that responds with status 4xx far more often than its peers, which neither of them corrects.
+//! A server is reported only if its failures persist.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hafleet_model::report::{DegradedBackend, MaskedFailures};
+use hafleet_query::statistics::EJECTED;
 use hafleet_query::{Row, ServerState};
 use tokio::time::Instant;
 
@@ -14,28 +15,14 @@ use tokio::time::Instant;
 const MIN_DURATION: Duration = Duration::from_secs(10);
 /// A series of failures ends after this time without one.
 const QUIET_PERIOD: Duration = Duration::from_secs(30);
+/// A lasting ejection counts again at this interval, which gives traffic analysis a steady rate to compare.
+const EJECTION_INTERVAL: Duration = Duration::from_secs(3);
 /// A server fails if at least one in this many of its requests is retried.
 const REQUESTS_PER_RETRY: u64 = 10;
-
-/// The number of times that HAProxy has ejected a server.
-const EJECTIONS_COLUMN: &str = "hanafail";
-const LAST_CHECK_COLUMN: &str = "last_chk";
-/// The columns that [`is_ejected`] reads in addition to the status.
-pub(super) const EJECTION_COLUMNS: [&str; 2] = [EJECTIONS_COLUMN, LAST_CHECK_COLUMN];
-
-/// Returns whether `server` is down because of its responses to requests, and not because of a health check.
-///
-/// While a backend fails open, HAProxy keeps ejecting servers that are already down, and overwrites the result of their
-/// checks. An ejection for failed connections therefore does not count: the server is probably unreachable.
-pub(super) fn is_ejected(server: Row<'_>) -> bool {
-    match ServerState::from_status(server.status(), None) {
-        // HAProxy writes "Detected 3 consecutive errors, last one was: L4 unsuccessful connection" or the like.
-        ServerState::Down => (server.field(LAST_CHECK_COLUMN))
-            .is_some_and(|text| text.starts_with("Detected ") && !text.contains("L4 ")),
-        ServerState::GoingUp => server.number(EJECTIONS_COLUMN) > Some(0),
-        _ => false,
-    }
-}
+/// A server's 4xx responses stand out if there are at least this many between two polls, they are most of its
+/// responses, and their percentage is [`REJECTION_FACTOR`] times its peers'.
+const MIN_REJECTIONS: u64 = 5;
+const REJECTION_FACTOR: u64 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct MaskedFailureTracker(BTreeMap<String, Backend>);
@@ -49,20 +36,29 @@ struct Backend {
 
 #[derive(Debug)]
 struct Server {
+    pid: Option<u32>,
     counters: Counters,
     sampled_at: Instant,
+    ejection_counted_at: Option<Instant>,
     /// Whether a health check or an operator has taken the server out of service. Other problems report that.
     is_out_of_service: bool,
-    series: Option<Series>,
+    /// The series of failures, and the latest symptom.
+    series: Option<(Series, Symptom)>,
 }
 
-/// The cumulative counters of a server in one HAProxy process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Symptom {
+    Ejected,
+    Retried,
+    Rejecting,
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 struct Counters {
-    pid: Option<u32>,
     requests: u64,
     retries: u64,
-    ejections: u64,
+    /// Responses with status 4xx.
+    rejections: u64,
 }
 
 /// Failures that are less than [`QUIET_PERIOD`] apart.
@@ -74,56 +70,101 @@ struct Series {
     ejections: u64,
 }
 
-fn extend(series: &mut Option<Series>, now: Instant, now_ms: i64, ejections: u64) {
-    let series = series.get_or_insert(Series {
-        since_ms: now_ms,
-        first: now,
+fn extended(series: Option<Series>, (now, now_ms): (Instant, i64), ejections: u64) -> Series {
+    Series {
+        since_ms: series.map_or(now_ms, |series| series.since_ms),
+        first: series.map_or(now, |series| series.first),
         last: now,
-        ejections: 0,
-    });
-    series.last = now;
-    series.ejections = series.ejections.saturating_add(ejections);
+        ejections: series.map_or(0, |series| series.ejections) + ejections,
+    }
 }
 
-impl MaskedFailureTracker {
-    /// Records the statistics of a server in the HAProxy process `pid`.
-    pub(super) fn observe(&mut self, now: Instant, now_ms: i64, pid: Option<u32>, row: Row<'_>) {
+impl Backend {
+    /// Stores the counters in `row`, and returns their increase.
+    fn advance(&mut self, now: Instant, pid: Option<u32>, row: Row<'_>) -> Counters {
         let value = |column| row.number(column).unwrap_or_default();
         let counters = Counters {
-            pid,
             requests: value("stot"),
             retries: value("wretr").max(value("wredis")),
-            ejections: value(EJECTIONS_COLUMN),
+            rejections: value("hrsp_4xx"),
         };
-        let backend = self.0.entry(row.proxy().to_owned()).or_default();
-        let server = backend.servers.entry(row.service().to_owned());
+        let server = self.servers.entry(row.service().to_owned());
         let server = server.or_insert(Server {
-            // After an agent restart, the counter may cover days. Only its last ejection may be recent.
-            counters: Counters {
-                ejections: counters.ejections.saturating_sub(1),
-                ..counters
-            },
+            pid,
+            counters,
             sampled_at: now,
+            ejection_counted_at: None,
             is_out_of_service: false,
             series: None,
         });
         let mut earlier = std::mem::replace(&mut server.counters, counters);
-        if earlier.pid != pid || earlier.requests > counters.requests {
+        if std::mem::replace(&mut server.pid, pid) != pid || earlier.requests > counters.requests {
             earlier = Counters::default();
         }
-        let delta =
-            |counter: fn(Counters) -> u64| counter(counters).saturating_sub(counter(earlier));
-        let (ejections, retries) = (delta(|of| of.ejections), delta(|of| of.retries));
-        let needs_retries =
-            retries > 0 && retries.saturating_mul(REQUESTS_PER_RETRY) >= delta(|of| of.requests);
-
         server.sampled_at = now;
-        server.is_out_of_service = !row.status().starts_with("UP")
-            && ServerState::from_row(row) != ServerState::Unchecked
-            && !is_ejected(row);
-        if !server.is_out_of_service && (ejections > 0 || needs_retries || is_ejected(row)) {
-            extend(&mut server.series, now, now_ms, ejections);
-            extend(&mut backend.series, now, now_ms, ejections);
+        server.is_out_of_service =
+            !row.status().starts_with("UP") && ServerState::from_row(row) != ServerState::Unchecked;
+        Counters {
+            requests: counters.requests.saturating_sub(earlier.requests),
+            retries: counters.retries.saturating_sub(earlier.retries),
+            rejections: counters.rejections.saturating_sub(earlier.rejections),
+        }
+    }
+}
+
+impl MaskedFailureTracker {
+    /// Records the `rows` of one backend's servers in the HAProxy process `pid`. The servers `are_comparable` if they
+    /// all get the same kinds of requests.
+    pub(super) fn observe(
+        &mut self,
+        time: (Instant, i64),
+        pid: Option<u32>,
+        rows: &[Row<'_>],
+        are_comparable: bool,
+    ) {
+        let Some(first) = rows.first() else { return };
+        let (now, backend) = (time.0, self.0.entry(first.proxy().to_owned()).or_default());
+        let increases = Vec::from_iter(rows.iter().map(|row| backend.advance(now, pid, *row)));
+        let all_requests: u64 = increases.iter().map(|own| own.requests).sum();
+        let all_rejections: u64 = increases.iter().map(|own| own.rejections).sum();
+        for (row, own) in rows.iter().zip(increases) {
+            let (peer_requests, peer_rejections) =
+                (all_requests - own.requests, all_rejections - own.rejections);
+            let symptom = if row.status() == EJECTED {
+                Symptom::Ejected
+            } else if own.retries > 0
+                && own.retries.saturating_mul(REQUESTS_PER_RETRY) >= own.requests
+            {
+                Symptom::Retried
+            } else if are_comparable
+                && own.rejections >= MIN_REJECTIONS.max(own.requests.div_ceil(2))
+                && own.rejections.saturating_mul(peer_requests)
+                    > peer_rejections
+                        .max(1)
+                        .saturating_mul(REJECTION_FACTOR * own.requests)
+            {
+                Symptom::Rejecting
+            } else {
+                continue;
+            };
+            let server = backend.servers.get_mut(row.service());
+            let Some(server) = server.filter(|server| !server.is_out_of_service) else {
+                continue;
+            };
+            let is_counted = symptom == Symptom::Ejected
+                && server
+                    .ejection_counted_at
+                    .is_none_or(|at| now >= at + EJECTION_INTERVAL);
+            if is_counted {
+                server.ejection_counted_at = Some(now);
+            }
+            let series = extended(
+                server.series.map(|(series, _)| series),
+                time,
+                is_counted.into(),
+            );
+            server.series = Some((series, symptom));
+            backend.series = Some(extended(backend.series, time, is_counted.into()));
         }
     }
 
@@ -133,7 +174,7 @@ impl MaskedFailureTracker {
         self.0.retain(|_, backend| {
             backend.series.take_if(is_quiet);
             backend.servers.retain(|_, server| {
-                server.series.take_if(is_quiet);
+                server.series.take_if(|(series, _)| is_quiet(series));
                 now < server.sampled_at + QUIET_PERIOD
             });
             !backend.servers.is_empty()
@@ -144,11 +185,10 @@ impl MaskedFailureTracker {
     pub(super) fn reports(&self) -> Vec<DegradedBackend> {
         let reports = self.0.iter().filter_map(|(name, backend)| {
             let series = backend.series?;
-            let list = |is_ejected: bool| {
+            let list = |listed: Symptom| {
                 let servers = backend.servers.iter().filter(|(_, server)| {
-                    let is_match = server.series.is_some_and(|series| {
-                        series.last >= series.first + MIN_DURATION
-                            && (series.ejections > 0) == is_ejected
+                    let is_match = server.series.is_some_and(|(series, symptom)| {
+                        series.last >= series.first + MIN_DURATION && symptom == listed
                     });
                     is_match && !server.is_out_of_service
                 });
@@ -159,8 +199,9 @@ impl MaskedFailureTracker {
                 backend: name.clone(),
                 since_ms: series.since_ms,
                 masked: Some(MaskedFailures {
-                    ejected: list(true),
-                    retried: list(false),
+                    ejected: list(Symptom::Ejected),
+                    retried: list(Symptom::Retried),
+                    rejecting: list(Symptom::Rejecting),
                     ejections: series.ejections,
                     since_ms: series.since_ms,
                 }),
@@ -177,53 +218,57 @@ mod tests {
 
     use super::*;
 
-    /// Feeds one row every 5 s, and returns the server's state in the last report, and the number of ejections.
-    fn report_after(rows: &[&str]) -> Option<(&'static str, u64)> {
+    /// Polls a server and its peer every 5 s. Each has a status, and `[requests, retries, 4xx]` per poll.
+    fn report(
+        servers: [(&str, [u32; 3]); 2],
+        polls: u32,
+        are_comparable: bool,
+    ) -> Option<MaskedFailures> {
         let (mut tracker, start) = (MaskedFailureTracker::default(), Instant::now());
-        for (index, row) in (0..).zip(rows) {
-            let page = format!(
-                "# pxname,svname,type,status,stot,wretr,hanafail,last_chk\napp,s1,2,{row}\n"
-            );
+        for poll in 0..polls {
+            let mut page = "# pxname,svname,type,status,stot,wretr,hrsp_4xx\n".to_owned();
+            for (name, (status, counts)) in ["s1", "s2"].into_iter().zip(servers) {
+                let counts = counts.map(|count| (count * poll).to_string()).join(",");
+                page += &["app", name, "2", status, &counts, "\n"].join(",");
+            }
             let page = Statistics::parse(&page).unwrap();
-            let now = start + Duration::from_secs(5) * index;
-            tracker.observe(now, 0, Some(1), page.rows().next().unwrap());
+            let now = start + Duration::from_secs(5) * poll;
+            tracker.observe(
+                (now, 0),
+                Some(1),
+                &Vec::from_iter(page.rows()),
+                are_comparable,
+            );
             tracker.expire(now);
         }
-        let masked = tracker.reports().pop()?.masked?;
-        let state = match (masked.ejected.len(), masked.retried.len()) {
-            (0, 0) => "unlisted",
-            (0, _) => "retried",
-            _ => "ejected",
-        };
-        Some((state, masked.ejections))
+        tracker.reports().pop()?.masked
     }
+
+    const HEALTHY: (&str, [u32; 3]) = ("UP", [50, 1, 2]);
 
     #[test]
     fn only_persistent_masked_failures_list_a_server() {
-        let flapping = [
-            "UP,9,0,0,",
-            "DOWN,12,3,1,Detected 3",
-            "UP,15,6,2,",
-            "DOWN 1/2,18,9,3,",
-        ];
-        assert_eq!(report_after(&flapping[..3]), Some(("unlisted", 2)));
-        assert_eq!(report_after(&flapping), Some(("ejected", 3)));
-        let recovered = [&flapping[..], &["UP,99,9,3,"; 6]].concat();
-        assert_eq!(report_after(&recovered), None);
-
-        // HAProxy 2.6 does not eject a server for responses that it retries.
-        let retried = ["UP,0,0,0,", "UP,50,50,0,", "UP,100,100,0,", "UP,150,150,0,"];
-        assert_eq!(report_after(&retried), Some(("retried", 0)));
+        let ejected = |polls| report([(EJECTED, [0; 3]), HEALTHY], polls, true).unwrap();
+        assert_eq!((ejected(2).ejected.len(), ejected(2).ejections), (0, 2));
+        assert_eq!(ejected(3).ejected, ["s1"]);
+        let retried = report([("UP", [50, 50, 0]), HEALTHY], 4, true).unwrap();
         assert_eq!(
-            report_after(&["UP,0,0,0,", "UP,50,1,0,", "UP,100,2,0,"]),
-            None
+            (retried.retried, retried.ejections),
+            (vec!["s1".to_owned()], 0)
         );
+        assert_eq!(report([HEALTHY; 2], 4, true), None);
+        assert_eq!(report([("DOWN", [50, 50, 0]), HEALTHY], 4, true), None);
+    }
 
-        // A backend that fails open keeps ejecting its dead servers.
-        let dead = [
-            "DOWN,3,0,1,Connection refused",
-            "DOWN,9,0,3,Detected 3: L4 unsuccessful",
-        ];
-        assert_eq!(report_after(&dead), None);
+    #[test]
+    fn status_4xx_lists_a_server_only_if_its_peers_differ() {
+        let rejecting = ("UP", [50, 0, 50]);
+        assert_eq!(
+            report([rejecting, HEALTHY], 4, true).unwrap().rejecting,
+            ["s1"]
+        );
+        assert_eq!(report([rejecting, ("UP", [50, 0, 20])], 4, true), None);
+        assert_eq!(report([rejecting, ("UP", [0; 3])], 4, true), None);
+        assert_eq!(report([rejecting, HEALTHY], 4, false), None);
     }
 }

@@ -14,6 +14,7 @@ mod overrides;
 mod problems;
 mod processes;
 pub(crate) mod reach;
+pub(crate) mod resilience;
 pub(crate) mod route_monitor;
 pub(crate) mod status;
 mod teams;

@@ -105,7 +105,7 @@ fn apply_edit(
         {
             // Compare with the algorithm in effect, even if the spec omits `balance`.
             return item_edit.require_same_values(&Backend {
-                balance: Some(spec.resilience(existing).balance),
+                balance: Some(existing.configured_balance().to_owned()),
                 ..existing.clone()
             });
         }

@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::overview::ServerView;
+use hafleet_query::statistics::FAILING_OPEN;
 use hafleet_query::{Overview, Performance, ServerState};
 
 use crate::formatting;
@@ -36,7 +37,7 @@ impl CellState {
     fn from_status(status: &str) -> Self {
         match status {
             "UP" | "no check" => Self::Up,
-            "DOWN" => Self::Down,
+            "DOWN" | FAILING_OPEN => Self::Down,
             _ if status == ServerState::Untested.as_str()
                 || status.starts_with("UP")
                 || status.starts_with("DOWN ") =>
@@ -211,7 +212,7 @@ fn build_row(
 ) -> Row {
     let down_count = by_node
         .values()
-        .filter(|server| server.status == "DOWN")
+        .filter(|server| CellState::from_status(&server.status) == CellState::Down)
         .count();
     // If exactly half of the load balancers report DOWN, they are the outliers.
     let is_down_an_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();

@@ -322,6 +322,7 @@ pub(super) fn build_backend(spec: &Spec, balancer: &LoadBalancer, listener: &Lis
         backup: false,
         zone: None,
         is_zone_backup: false,
+        is_unlisted: false,
         maxconn: None,
         tls: server_tls.clone(),
         send_proxy,

@@ -25,7 +25,7 @@ use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::sticky_counters::StickyCounter;
 use super::timeouts::ExplicitTimeouts;
 use super::{
-    HaproxyPlatform, early_rules, fail_open, global_defaults, grpc_check, maintenance, resilience,
+    HaproxyPlatform, early_rules, global_defaults, grpc_check, maintenance, resilience,
     route_actions, validate_name,
 };
 use crate::render::AdminState;
@@ -40,6 +40,8 @@ const EXPLICIT_IDS_THRESHOLD: usize = 500;
 pub struct RenderedBackend {
     pub name: String,
     pub is_dynamic: bool,
+    /// The health check as the spec has it.
+    pub health_check: Option<HealthCheck>,
     /// The digest of the health check's settings, or `None` without a health check.
     pub check_digest: Option<Digest>,
     /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
@@ -77,10 +79,6 @@ impl RenderedBackend {
         let serving =
             servers.filter(|server| server.source.weight > 0 && server.admin == AdminState::Ready);
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
-    }
-
-    pub(super) fn has_cookie(&self) -> bool {
-        self.server_settings.has_cookie
     }
 
     /// Returns the names of the last resorts, or `None` if the backend does not use `prefer_own_zone`.
@@ -121,7 +119,7 @@ pub(super) struct BackendContext<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) platform: HaproxyPlatform,
     pub(super) resilience: &'a Resilience,
-    /// The sticky counter for the retry budget and fail-open, if they need one.
+    /// The sticky counter for the retry budget, if it needs one.
     pub(super) counter: Option<StickyCounter>,
     /// Whether a raw line, in `defaults` or the backend, configures HAProxy's `agent-check`.
     pub(super) has_agent_check: bool,
@@ -152,9 +150,6 @@ pub(super) fn write_backend(
     lines.section(path, "backend").word(&backend.name).end();
     let section_start = lines.mark();
     write_settings(lines, path, backend, context, aux_files);
-    if context.resilience.fail_open {
-        fail_open::write_use_server(lines, path, context.counter);
-    }
     let has_last_resort = match backend.prefers_own_zone() {
         true => write_zone_failover(lines, path, backend),
         false => false,
@@ -162,13 +157,11 @@ pub(super) fn write_backend(
 
     let server_settings = ServerSettings {
         backend: backend.name.as_str().into(),
-        mode: backend.mode,
         proto: backend.proto,
         websocket_proto: backend.websocket_proto,
         automatic_sni: context.platform.automatic_sni,
-        health_check: backend.health_check.clone(),
+        health_check: rendered_check(backend, context.resilience),
         has_cookie: has_cookie(backend),
-        eject_after: context.resilience.eject_after,
         close_when_down: backend.close_when_down,
         has_zone_failover: backend.prefers_own_zone(),
         hash_key: backend.is_consistent().then_some(context.platform.hash_key),
@@ -179,12 +172,11 @@ pub(super) fn write_backend(
         ca_files: Arc::clone(context.ca_files),
     };
 
-    // A backend template is a `defaults` section, so it cannot contain the `use-server` rules that last resorts and
-    // fail-open need, nor refer to the backend's queue. Rate limits need stick tables.
+    // A backend template is a `defaults` section, so it cannot contain the `use-server` rules that last resorts need,
+    // nor refer to the backend's queue. Rate limits need stick tables.
     let can_add_at_runtime = server_settings.is_dynamic
         && backend.raw.is_empty()
         && !has_last_resort
-        && !context.resilience.fail_open
         && backend.max_queue.is_none()
         && context.policies.limits.is_empty();
     let template = if can_add_at_runtime {
@@ -213,15 +205,15 @@ pub(super) fn write_backend(
     } else {
         servers.backup_names()
     };
+    let check = &server_settings.health_check;
     let check_digest = match context.previous {
-        Some(previous) if previous.server_settings.health_check == backend.health_check => {
-            previous.check_digest
-        }
-        _ => backend.health_check.as_ref().map(health_check_digest),
+        Some(previous) if previous.server_settings.health_check == *check => previous.check_digest,
+        _ => check.as_ref().map(health_check_digest),
     };
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: server_settings.is_dynamic,
+        health_check: backend.health_check.clone(),
         check_digest,
         can_toggle_checks: server_settings.can_toggle_checks,
         servers: servers.by_name,
@@ -235,6 +227,16 @@ pub(super) fn write_backend(
         spec_indices: order,
         server_settings,
     }
+}
+
+/// Returns the health check that HAProxy runs. Fail-open must act between a server's first failed check and its fall,
+/// so HAProxy gets `fall 2` instead of `fall 1`, and the agent marks the server down if the backend does not need it.
+fn rendered_check(backend: &Backend, resilience: &Resilience) -> Option<HealthCheck> {
+    let mut check = backend.health_check.clone()?;
+    if resilience.fail_open {
+        check.fall = check.fall.max(2);
+    }
+    Some(check)
 }
 
 /// Writes all lines that precede the servers, including the backend's `raw` lines.
@@ -334,19 +336,16 @@ fn write_zone_failover(lines: &mut Lines, path: &str, backend: &Backend) -> bool
     last_resorts(backend).next().is_some()
 }
 
-pub(super) fn last_resorts(backend: &Backend) -> impl Iterator<Item = &Arc<Server>> {
+fn last_resorts(backend: &Backend) -> impl Iterator<Item = &Arc<Server>> {
     let servers = backend.prefers_own_zone().then_some(&backend.servers);
     let servers = servers.into_iter().flatten();
     servers.filter(|server| server.is_explicit_backup() && server.weight > 0)
 }
 
 /// Returns the arguments of the `balance` line.
-fn balance<'a>(backend: &Backend, context: BackendContext<'a>) -> &'a str {
-    let balance = &context.resilience.balance;
-    // With ejection and fail-open, `leastconn` can loop forever in HAProxy 2.6.12, and overlook servers in 3.4. Ejection
-    // requires fail-open.
-    let is_unsafe = context.resilience.fail_open
-        || (context.platform.leastconn_overlooks_servers && backend.prefers_own_zone());
+fn balance<'a>(backend: &'a Backend, context: BackendContext<'_>) -> &'a str {
+    let balance = backend.configured_balance();
+    let is_unsafe = context.platform.leastconn_overlooks_servers && backend.prefers_own_zone();
     match algorithm(balance) {
         // The closest alternative selects the least busy of eight random servers.
         "leastconn" if is_unsafe => "random(8)",

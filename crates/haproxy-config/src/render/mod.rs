@@ -22,7 +22,6 @@ mod client_certificates;
 mod condition;
 mod connection_limit;
 mod early_rules;
-mod fail_open;
 mod forwarded;
 mod frontend;
 mod global_defaults;
@@ -87,7 +86,6 @@ pub use early_rules::{
     BLOCKLIST_DENY_RULES, BLOCKLIST_MAP, USER_AGENT_DENY_RULE, USER_AGENT_MAP, is_blocklist_line,
     user_agent_map_text,
 };
-pub use fail_open::FAIL_OPEN_MAP;
 pub(crate) use forwarded::DELETE_LOOKALIKE_HEADERS;
 pub use hafleet_model::overrides::AdminState;
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
@@ -116,8 +114,8 @@ use route_actions::TaggedRoutes;
 use spec_files::FileRegistry;
 use sticky_counters::Allocation;
 
-/// The generated maps whose entries follow the overrides and the servers in service, rather than the spec's rules.
-pub const STATE_MAPS: [&str; 3] = [maintenance::NETWORKS, maintenance::TARGETS, FAIL_OPEN_MAP];
+/// The generated maps whose entries follow the overrides, rather than the spec's rules.
+pub const STATE_MAPS: [&str; 2] = [maintenance::NETWORKS, maintenance::TARGETS];
 
 /// Returns the servers that a configuration text defines, in order.
 pub fn servers_in_text(text: &str) -> Vec<RawServer> {
@@ -417,7 +415,6 @@ fn render_structured(
     if has_http_backend || !route_actions::fixed_responses(&spec.frontends).is_empty() {
         aux_files.maps.extend(maintenance::maps(&spec.maintenance));
     }
-    aux_files.maps.extend(fail_open::server_map(&backends));
 
     if let Some(text) = &spec.raw {
         // An empty line separates the raw text from the last section.

@@ -22,8 +22,7 @@ use super::server::RenderedServer;
 use super::spec_files::{FileRegistry, RenderedSpecFile};
 use super::text_servers::TextBackends;
 use super::{
-    acme, admin, digest, fail_open, global_defaults, listener, local_peer, raw_servers,
-    text_servers,
+    acme, admin, digest, global_defaults, listener, local_peer, raw_servers, text_servers,
 };
 use crate::certificates::{InstalledCertificate, InstalledCertificates};
 use crate::text::{normalize_whitespace, plain_words};
@@ -253,6 +252,11 @@ impl RenderedConfig {
         &self.backends
     }
 
+    /// Like [`Self::backends`], for use after `self` is gone.
+    pub fn shared_backends(&self) -> Arc<Vec<RenderedBackend>> {
+        Arc::clone(&self.backends)
+    }
+
     /// Returns the backends in the spec's `template` or `haproxy_cfg` whose servers the Runtime API can change.
     pub fn text_backends(&self) -> &TextBackends {
         &self.text_backends
@@ -279,15 +283,6 @@ impl RenderedConfig {
                 (backend, server),
                 is_disabled,
             );
-        }
-        let changes_map = previous != admin && self.backends[backend_index].resilience.fail_open;
-        if changes_map && let Some(updated) = fail_open::server_map(&self.backends) {
-            let mut maps = self.maps.iter_mut();
-            if let Some(map) = maps.find(|map| map.name == updated.name) {
-                *map = updated;
-            }
-        }
-        if changes_map || is_disabled != was_disabled {
             self.digest = digest(&self.body, &self.maps, &self.spec_files);
         }
         true

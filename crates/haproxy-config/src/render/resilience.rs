@@ -1,23 +1,17 @@
-//! Renders a backend's retries and queue limit, and the stick table that retries share with [`super::fail_open`].
+//! Renders a backend's retries and queue limit. Ejection and fail-open need no rules, because the agent decides them.
 
 use hafleet_model::spec::{Backend, Mode, Resilience, RetryOn, RetryPolicy};
 
 use super::backend::BackendContext;
-use super::fail_open;
 use super::lines::Lines;
 use super::sticky_counters::StickyCounter;
 
-/// The stick table of all backends. It has each backend's request and failure rates under the key `BACKEND`, and
-/// fail-open's entries. The key `SERVER/BACKEND` exists while the server is proven. The key `1@BACKEND/SERVER` then
-/// counts its unanswered requests, and `0@BACKEND/SERVER` does otherwise.
-pub(super) const TABLE: &str = "hafleet:resilience";
+/// The stick table that has the request and failure rates of each backend, under the backend's name.
+const TABLE: &str = "hafleet:resilience";
 
-/// Returns whether `line` implements fail-open, the retry budget or `max_queue`. Such a line has no effect while the
-/// servers work.
+/// Returns whether `line` implements the retry budget or `max_queue`. Such a line has no effect while the servers work.
 pub(crate) fn is_resilience_line(line: &str) -> bool {
     let markers = [
-        "acl hafleet_open_",
-        "txn.hafleet_open_",
         "txn.hafleet_budget",
         "hafleet_queue_full",
         "table hafleet:resilience",
@@ -25,12 +19,10 @@ pub(crate) fn is_resilience_line(line: &str) -> bool {
     markers.iter().any(|marker| line.contains(marker))
 }
 
-/// Returns whether the backend's rules need a sticky counter. A request needs only one, because a request that fails
-/// open is not retried.
-pub(super) fn needs_counter(backend: &Backend, settings: &Resilience) -> bool {
+/// Returns whether the backend's rules need a sticky counter.
+pub(super) fn needs_counter(settings: &Resilience) -> bool {
     let retries = settings.retries.as_ref();
     retries.is_some_and(|retries| retries.budget.is_some())
-        || (settings.fail_open && backend.mode == Mode::Http)
 }
 
 /// Writes the section that holds [`TABLE`]. The period of the rates bounds how long retries continue after all servers
@@ -41,7 +33,7 @@ pub(super) fn write_table(lines: &mut Lines) {
         "backends",
         "stick-table type string len 264 size 100k expire 1m",
     );
-    line.literal("store http_req_rate(2s),http_fail_rate(2s),gpc0")
+    line.literal("store http_req_rate(2s),http_fail_rate(2s)")
         .end();
 }
 
@@ -66,9 +58,6 @@ pub(super) fn write_rules(
             .literal("if hafleet_queue_full")
             .end();
     }
-    if settings.fail_open {
-        fail_open::write_selection(lines, path, backend, counter);
-    }
     if let Some(retries) = &settings.retries {
         let path = format!("{path}.retries");
         write_retry_settings(lines, &path, retries);
@@ -79,12 +68,7 @@ pub(super) fn write_rules(
                     .line(&path, "option use-small-buffers l7-retries")
                     .end();
             }
-            write_retry_conditions(
-                lines,
-                &path,
-                retries.budget.zip(counter),
-                settings.fail_open,
-            );
+            write_retry_conditions(lines, &path, retries.budget.zip(counter));
         }
     }
 }
@@ -108,12 +92,7 @@ fn write_retry_settings(lines: &mut Lines, path: &str, retries: &RetryPolicy) {
 }
 
 /// Allows a request to be sent again only if its method is safe, and the backend's failures are within the budget.
-fn write_retry_conditions(
-    lines: &mut Lines,
-    path: &str,
-    budget: Option<(u8, StickyCounter)>,
-    fails_open: bool,
-) {
+fn write_retry_conditions(lines: &mut Lines, path: &str, budget: Option<(u8, StickyCounter)>) {
     const SAFE_METHOD: &str = "{ method GET HEAD OPTIONS }";
     if let Some((_, counter)) = budget {
         let line = lines
@@ -125,9 +104,7 @@ fn write_retry_conditions(
     }
     let mut line = lines
         .line(path, "http-request disable-l7-retry if !")
-        .literal(SAFE_METHOD)
-        // HAProxy would retry a request that fails open on the same server.
-        .flag("|| { var(txn.hafleet_open_server) -m found }", fails_open);
+        .literal(SAFE_METHOD);
     if let Some((percent, counter)) = budget {
         let failures = format!("sc_http_fail_rate({counter})");
         let allowed =

@@ -4,23 +4,14 @@ use crate::dry_run::{DryRun, ServerStates};
 use crate::fixture::InProcess;
 use crate::render::tests::node;
 use crate::render::{AddressFamilies, HaproxyPlatform, RenderError, RenderedConfig, render_on};
-use crate::version::Version;
 
 fn render_spec(frontend: &str, backend: &str) -> Result<RenderedConfig, RenderError> {
-    render_for(None, frontend, backend)
-}
-
-fn render_for(
-    version: Option<Version>,
-    frontend: &str,
-    backend: &str,
-) -> Result<RenderedConfig, RenderError> {
     let text = format!(
         "version: 1
 frontends: [{{name: web, binds: [{{port: 80}}], default_backend: app, {frontend}}}]
 backends: [{{name: app, resilient: true, health_check: {{type: tcp}}, {backend}}}]"
     );
-    let platform = HaproxyPlatform::new(AddressFamilies::Both, version);
+    let platform = HaproxyPlatform::new(AddressFamilies::Both, None);
     render_on(&load(&text).unwrap().spec, &node(), platform, &InProcess)
 }
 
@@ -48,43 +39,21 @@ fn counter_conflict_names_its_users_and_a_remedy_that_works() {
     let errors = render_spec(&rate_limits(3), "").unwrap_err().0.0;
     assert_eq!(errors[0].path, "backends[0]");
     let message = &errors[0].message;
-    for expected in ["sc2 by frontends[0].rate_limits[2]", "`fail_open: false`"] {
+    for expected in [
+        "sc2 by frontends[0].rate_limits[2]",
+        "`retries: {on: [connect]}`",
+    ] {
         assert!(message.contains(expected), "{message}");
     }
-    let remedy = "fail_open: false, retries: {on: [connect]}";
+    let remedy = "retries: {on: [connect]}";
     render_spec(&rate_limits(3), remedy).unwrap();
-}
-
-#[test]
-fn fail_open_map_follows_weights() {
-    for (weights, expected) in [
-        ([100, 100], [1, 1]),
-        ([50, 150], [1, 3]),
-        ([1, 255], [1, 64]),
-    ] {
-        let [a, b] =
-            weights.map(|weight| format!("address: 192.0.2.1, port: 80, weight: {weight}"));
-        let config = render_spec(
-            "",
-            &format!("servers: [{{name: a, {a}}}, {{name: b, {b}}}]"),
-        )
-        .unwrap();
-        let entries = &config.maps().last().unwrap().entries;
-        let count = |name| entries.iter().filter(|(_, server)| server == name).count();
-        assert_eq!([count("a"), count("b")], expected);
-    }
 }
 
 #[test]
 fn dry_run_omits_rules_that_depend_on_failures() {
     let config = render_spec("", "max_queue: 5").unwrap();
     let run = DryRun::new(config.body(), "cert.pem", ServerStates::AllInService);
-    for keyword in [
-        "track-sc2 be_name",
-        "force-persist",
-        "use-server",
-        "hafleet_queue",
-    ] {
+    for keyword in ["track-sc2 be_name", "hafleet_queue"] {
         assert!(
             config.body().contains(keyword) && !run.text.contains(keyword),
             "{keyword}"
@@ -93,14 +62,9 @@ fn dry_run_omits_rules_that_depend_on_failures() {
 }
 
 #[test]
-fn fail_open_avoids_leastconn() {
-    for (minor, backend, expected) in [
-        (1, "", "random(8)"),
-        (2, "", "random(8)"),
-        (2, "fail_open: false", "leastconn"),
-        (2, "balance: roundrobin", "roundrobin"),
-    ] {
-        let config = render_for(Some(Version::new(3, minor, 0)), "", backend).unwrap();
+fn explicit_balance_applies_as_written() {
+    for (backend, expected) in [("", "roundrobin"), ("balance: leastconn", "leastconn")] {
+        let config = render_spec("", backend).unwrap();
         let line = format!("    balance {expected}\n");
         assert!(config.body().contains(&line), "{}", config.body());
     }

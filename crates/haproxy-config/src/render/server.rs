@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{
-    HealthCheck, HealthCheckType, Mode, Proto, Server, ServerLimit, ServerTls, TimeSpan,
-    WebSocketProto,
+    HealthCheck, HealthCheckType, Proto, Server, ServerLimit, ServerTls, TimeSpan, WebSocketProto,
 };
 
 use super::lines::{Line, Lines, ServerLine};
@@ -80,6 +79,17 @@ impl RenderedServer {
         self.weight == 0 && self.source.weight > 0
     }
 
+    /// Returns 0 for an active server, 1 for a backup and 2 for a last resort, or `None` for weight 0 in the spec.
+    pub fn tier(&self) -> Option<u8> {
+        (self.source.weight > 0)
+            .then(|| u8::from(self.source.backup) + u8::from(self.is_last_resort()))
+    }
+
+    /// Returns whether discovery keeps the server although no source lists it.
+    pub fn is_unlisted(&self) -> bool {
+        self.source.is_unlisted
+    }
+
     /// Returns whether slow start limits the server's connections, and not only its weight. HAProxy scales `maxconn`
     /// down to as little as 1 (Configuration Manual, section 5.2, `slowstart`).
     pub fn is_limited_by_slow_start(&self) -> bool {
@@ -128,13 +138,11 @@ impl RenderedServer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServerSettings {
     pub(super) backend: Arc<str>,
-    pub(super) mode: Mode,
     pub(super) proto: Option<Proto>,
     pub(super) websocket_proto: Option<WebSocketProto>,
     pub(super) automatic_sni: AutomaticSni,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) has_cookie: bool,
-    pub(super) eject_after: Option<u16>,
     pub(super) close_when_down: bool,
     /// Whether the backend has `prefer_own_zone`. HAProxy's `backup` flag then marks the servers in other zones. The
     /// servers that the spec itself marks as backups (*explicit* backups) are selected by `use-server` rules instead.
@@ -220,11 +228,8 @@ pub(super) fn render_server(
     let line = line.option("slowstart", slow_start);
     let line = line.option("cookie", has_cookie.then_some(&server.name));
     let line = append_protocol_options(line, server, settings, node);
-    // Only a health check brings back a server that is down, so an unchecked server must not be ejected.
-    let line = match check {
-        Some(_) => append_failure_options(line, settings),
-        None => line,
-    };
+    let closes_when_down = check.is_some() && settings.close_when_down;
+    let line = line.flag("on-marked-down shutdown-sessions", closes_when_down);
     let check_start = line.text().len();
     let line = match check {
         Some(check) => {
@@ -337,16 +342,6 @@ fn append_protocol_options<'l>(
         "ws h1",
         settings.websocket_proto == Some(WebSocketProto::H1),
     )
-}
-
-/// Appends the options that eject a server, and that close its connections when it goes down.
-fn append_failure_options<'l>(line: Line<'l>, settings: &ServerSettings) -> Line<'l> {
-    let observe = match settings.mode {
-        Mode::Http => "observe layer7 on-error mark-down error-limit",
-        Mode::Tcp => "observe layer4 on-error mark-down error-limit",
-    };
-    line.option(observe, settings.eject_after)
-        .flag("on-marked-down shutdown-sessions", settings.close_when_down)
 }
 
 /// Appends the health check options.

@@ -32,7 +32,7 @@ struct StickyCounters([Option<String>; 3]);
 /// The settings of one frontend or backend that need counters.
 #[derive(Debug, Default)]
 pub(super) struct SectionCounters<'a> {
-    /// The counter for a frontend's `connections_per_client`, or for a backend's retry budget and fail-open.
+    /// The counter for a frontend's `connections_per_client`, or for a backend's retry budget.
     pub(super) own: Option<StickyCounter>,
     pub(super) limits: Vec<Limit<'a>>,
 }
@@ -214,7 +214,7 @@ impl<'a> Allocator<'a, '_> {
         backend: &'a Backend,
         routes: Option<&TaggedRoutes<'a>>,
     ) {
-        let is_resilient = resilience::needs_counter(backend, &self.spec.resilience(backend));
+        let is_resilient = resilience::needs_counter(&self.spec.resilience(backend));
         if !is_resilient
             && backend.rate_limits.is_empty()
             && backend.raw.is_empty()
@@ -237,8 +237,7 @@ impl<'a> Allocator<'a, '_> {
             used.merge(&used_at(&self.upstream, *entrance));
         }
 
-        let alternative =
-            ", or set `fail_open: false` and `retries: {on: [connect]}` on this backend";
+        let alternative = ", or set `retries: {on: [connect]}` on this backend";
         let own = is_resilient
             .then(|| used.allocate(self.lines, path.clone(), DOWNWARDS, alternative))
             .flatten();

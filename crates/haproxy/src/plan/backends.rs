@@ -85,9 +85,6 @@ fn reload_hint(
     let backend_needing_reload = added.find(|backend| !can_add_at_runtime(applied, backend))?;
     let name = &backend_needing_reload.name;
     Some(match &backend_needing_reload.template {
-        None if backend_needing_reload.resilience.fail_open => format!(
-            "{name} fails open, which HAProxy cannot set up at runtime: `fail_open: false` would allow that"
-        ),
         None => format!(
             "{name} could be added without a reload if it had no raw lines, rate limits or max_queue and used balance \
              roundrobin, leastconn or random"

@@ -56,7 +56,6 @@ impl MapRef {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
             "paths" | "hosts" | "wildcards" | "long-wildcards" => ROUTES,
-            "fail-open" => "fail-open servers",
             "numbers" => "traffic splits and rate limits",
             _ => NETWORKS,
         }

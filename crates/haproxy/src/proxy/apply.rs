@@ -187,6 +187,7 @@ impl Proxy {
         let process = self.process();
         *self.inspector.shared.last_applied.lock() =
             process.map(|process| (process, rendered.clone()));
+        self.inspector.shared.on_apply.notify_one();
         self.prune_manual_states(rendered);
         self.inspector.files().remove_unused_maps(rendered);
         self.inspector.certificates().sweep(rendered);

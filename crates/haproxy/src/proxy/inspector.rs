@@ -17,7 +17,7 @@ use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::{Diagnostic, Diagnostics, RouteTest, SpecPermission};
 use hafleet_model::{Digest, Spec};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::adopt::ActiveProcess;
 use super::blocker::BlockTally;
@@ -26,6 +26,7 @@ use super::changed_files::{ChangedFiles, RejectedFiles};
 use super::config_paths::{config_dir, start_dir};
 use super::manual_states::ManualStates;
 use super::old_stats::OldStats;
+use super::resilience::HealthOverrides;
 use super::runtime_apply::is_known_valid;
 use super::{OpenError, PlanError, Settings, runtime_state};
 use crate::binary::{Binary, Version};
@@ -89,6 +90,9 @@ pub(super) struct Shared {
     last_backend_index: AtomicUsize,
     /// The configuration that was last applied, and the process that received it.
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
+    /// Notified after `last_applied` is set.
+    pub(super) on_apply: Notify,
+    pub(super) health_overrides: Mutex<HealthOverrides>,
     /// The active process, if it has failed its last conclusive check.
     pub(super) failing: Mutex<Option<ProcessId>>,
     /// Whether a new process is replacing the active one.
@@ -144,6 +148,8 @@ impl Inspector {
             last_backend_index: AtomicUsize::default(),
             last_render: Mutex::default(),
             last_applied: Mutex::default(),
+            on_apply: Notify::new(),
+            health_overrides: Mutex::default(),
             failing: Mutex::default(),
             is_handing_over: watch::Sender::default(),
         };

@@ -36,6 +36,7 @@ mod pending_servers;
 mod prepare;
 mod refresh;
 mod replace;
+mod resilience;
 mod resolve_step;
 mod restore;
 mod ring;
@@ -80,6 +81,7 @@ pub use log_stream::LogEvent;
 pub use manual_states::ManualStates;
 pub use old_processes::OldProcess;
 pub use old_servers::{OldServer, OldServers};
+pub use resilience::ResilienceController;
 pub use restore::RestoreOutcome;
 pub use settings::Settings;
 pub use traffic::NodeTraffic;
@@ -241,6 +243,7 @@ impl Proxy {
             _previous_dir_lock: adopted.previous_dir_lock,
         };
         proxy.refresh_service_process().await;
+        resilience::restore(&proxy.inspector).await;
         Ok(proxy)
     }
 

@@ -28,7 +28,7 @@ use super::Proxy;
 use super::runtime_apply::commands;
 use crate::down_servers::DownServers;
 use crate::plan::{AppliedConfig, ServerRef, Step};
-use crate::render::{FAIL_OPEN_MAP, RenderedConfig};
+use crate::render::RenderedConfig;
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
 /// A server's polling interval is the time that it has been pending, divided by this number: 6 s after one minute.
@@ -462,9 +462,11 @@ fn may_move_traffic(steps: &[Step]) -> bool {
         key.split_once('/')
             .is_some_and(|(host, _)| !added_keys.contains(host))
     };
-    let changes_entries = |step: &Step| match step {
-        Step::ReplaceMap { map, .. } => map.name != FAIL_OPEN_MAP,
-        _ => matches!(step, Step::SetEntry { .. } | Step::EditFile { .. }),
+    let changes_entries = |step: &Step| {
+        matches!(
+            step,
+            Step::ReplaceMap { .. } | Step::SetEntry { .. } | Step::EditFile { .. }
+        )
     };
     added_keys.iter().any(extends_served_host) || steps.iter().any(changes_entries)
 }

@@ -16,7 +16,7 @@ use super::runtime_apply::commands;
 use crate::files;
 use crate::lookup::{self, STALL_TIMEOUT};
 use crate::plan::{AppliedConfig, ServerRef, Step};
-use crate::render::RenderedConfig;
+use crate::render::{RenderedConfig, RenderedServer};
 use crate::runtime::{RuntimeError, RuntimeSocket};
 use crate::slow_start::SlowStarts;
 use crate::state_file;
@@ -64,8 +64,16 @@ impl Proxy {
         let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
-                let (text, slow_starts) =
-                    state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
+                let overrides = &self.inspector.shared.health_overrides;
+                let is_held = |server: &RenderedServer| overrides.lock().holds(server);
+                let (text, slow_starts) = state_file::carry_over(
+                    &reply,
+                    &applied,
+                    rendered,
+                    &previous_slow_starts,
+                    is_held,
+                    now,
+                );
                 let was_pending = |target: &ServerRef| self.pending_servers.contains(target);
                 let (text, pending_servers) = state_file::with_pending_servers(
                     &reply,

@@ -1,7 +1,7 @@
 //! Applying a configuration through the Runtime API gives the same state as starting HAProxy from it.
 //!
-//! The test compares the rows of `show servers state` and `show stat`, as sets keyed by name, the servers that fail-open
-//! may use, and the responses to requests. It ignores:
+//! The test compares the rows of `show servers state` and `show stat`, as sets keyed by name, and the responses to
+//! requests. It ignores:
 //!
 //! - server IDs and order, which reflect the order of insertion;
 //! - the initial weight (`srv_iweight`), which commands do not change and which a reload overwrites;
@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use hafleet_haproxy::render::{DYNAMIC_BACKENDS_SINCE, FAIL_OPEN_MAP};
+use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
 use hafleet_haproxy::runtime::{AdminState, ServerState};
 use hafleet_haproxy::{ApplyOutcome, Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
@@ -277,13 +277,6 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
             stat.status()
         ));
     }
-    let maps = socket.maps().await.unwrap();
-    let mut maps = maps.iter();
-    let fail_open = maps.find(|map| map.path.ends_with(format!("{FAIL_OPEN_MAP}.map")));
-    rows.insert(format!(
-        "{:?}",
-        socket.map(fail_open.unwrap().id).await.unwrap()
-    ));
     let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
     for host in ["a.com", "b.a.com", "x.b.a.com", "y.a.com", "z", "c1.com"] {
         for path in ["/", "/p", "/p/q/r", "/pq"] {

@@ -134,12 +134,12 @@ fn draining_server_or_backend_is_readded_without_reload() {
 fn server_is_not_deleted_while_a_request_waits_to_retry_it() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // With the preset, the retry is a redispatch.
-        for (process_number, resilient) in [(1, false), (2, true)] {
+        // With `retries`, the retry is a redispatch.
+        for (process_number, retries) in [(1, Value::Null), (2, json!({}))] {
             let spec = |servers: Value| {
                 let frontend =
                     json!({"name": "web", "binds": [{"port": 8080}], "default_backend": "app"});
-                let backend = json!({"name": "app", "resilient": resilient, "servers": servers});
+                let backend = json!({"name": "app", "retries": retries, "servers": servers});
                 json!({"version": 1, "frontends": [frontend], "backends": [backend]}).to_string()
             };
             let closed_port = 1;

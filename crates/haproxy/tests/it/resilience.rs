@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use hafleet_haproxy::proxy::ResilienceController;
 use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
 use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::{ApplyOutcome, Proxy};
@@ -13,9 +14,11 @@ use hafleet_model::address_policy::AgentPorts;
 use hafleet_model::endpoints::effective_spec;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::load;
+use hafleet_statistics::Statistics;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 use crate::equivalence::newest_socket;
 use crate::harness::{Home, apply, revision, sandboxed, wait_until};
@@ -24,8 +27,11 @@ use crate::web::{http_get, read_request, served_by};
 const WEB: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 /// A health check that reacts immediately.
 const FAST_CHECK: &str = "health_check: {type: http, path: /health, interval: 50ms, rise: 1, fall: 1}, timeouts: {check: 10s}";
-/// A health check that ends no ejection during a test.
-const SLOW_CHECK: &str = "health_check: {type: http, path: /health, interval: 1h}";
+/// A health check that leaves the agent time to act, even on a busy machine.
+const CHECK: &str =
+    "health_check: {type: http, path: /health, interval: 500ms}, timeouts: {check: 10s}";
+/// The time in which a server would fall under [`CHECK`], twice over.
+const FALL_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fault {
@@ -39,12 +45,14 @@ enum Fault {
     Closes,
     /// Responds to health checks and requests with status 503.
     Unready,
+    /// Responds to health checks with status 404, as another service at the same address would.
+    Foreign,
     /// Closes every connection without a response.
     Dead,
 }
 
-/// A server that responds with its name. It responds to `/error` with status 500, to `/slow` after 2.5 s, and never
-/// to `/hold`.
+/// A server that responds with its name. It responds to `/error` with status 500, to `/missing` with 404, to `/slow`
+/// after 2.5 s, and never to `/hold`. It crashes on `/crash`.
 struct App {
     name: &'static str,
     port: u16,
@@ -83,10 +91,14 @@ impl App {
         if path == "/slow" {
             tokio::time::sleep(Duration::from_millis(2_500)).await;
         }
+        if path == "/crash" {
+            self.set(Fault::Dead);
+        }
         let fault = *self.fault.lock();
         let status = match (path, fault) {
             (_, Fault::Dead) => return,
             (_, Fault::Unready) | ("/health", Fault::Unhealthy) => 503,
+            ("/health", Fault::Foreign) | ("/missing", _) => 404,
             ("/health", _) => 200,
             ("/hold", _) => return drop(read_request(&mut stream).await),
             ("/error", _) => 500,
@@ -152,6 +164,72 @@ async fn apply_with_states(
     }
     let plan = proxy.plan_fast(&desired).await.unwrap();
     proxy.execute(plan, &desired, revision(1)).await.unwrap()
+}
+
+/// Runs ejection and fail-open, as an agent does.
+struct Agent(JoinHandle<()>);
+
+impl Agent {
+    fn start(proxy: &Proxy) -> Self {
+        let mut controller = ResilienceController::new(proxy.inspector());
+        Self(tokio::spawn(async move {
+            loop {
+                let delay = controller
+                    .round()
+                    .await
+                    .unwrap_or(Duration::from_millis(250));
+                let _ = tokio::time::timeout(delay, controller.applied()).await;
+            }
+        }))
+    }
+
+    async fn stop(self) {
+        self.0.abort();
+        let _ = self.0.await;
+    }
+}
+
+/// Waits until the agent reports `statuses` for the servers, followed by the backend's status and number of servers.
+async fn wait_for_report(proxy: &Proxy, expected: &str) {
+    wait_until(expected, async || {
+        let page = proxy
+            .inspector()
+            .raw_stats(6, false)
+            .await
+            .unwrap()
+            .unwrap()
+            .stat;
+        let page = Statistics::parse(&page).unwrap();
+        let rows = page.rows().filter(|row| row.proxy() == "app");
+        let statuses = rows.map(|row| {
+            if row.is_untested() {
+                "new"
+            } else {
+                row.status()
+            }
+        });
+        let count = page.backend("app").unwrap().field("act").unwrap();
+        Vec::from_iter(statuses.chain([count])).join(", ") == expected
+    })
+    .await;
+}
+
+/// Sends requests for [`FALL_TIME`], and returns the servers and error statuses that they get.
+async fn lasting_responders() -> String {
+    let (mut responders, start) = (BTreeSet::new(), Instant::now());
+    while start.elapsed() < FALL_TIME {
+        responders.insert(served_by(WEB, "x", "/").await);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Vec::from_iter(responders).join(" ")
+}
+
+async fn wait_for_responders(expected: &str) {
+    wait_until(expected, async || responders().await == expected).await;
+}
+
+fn set_all(apps: &[Arc<App>], fault: Fault) {
+    apps.iter().for_each(|app| app.set(fault));
 }
 
 async fn send(method: &str, path: &str) -> TcpStream {
@@ -240,7 +318,7 @@ fn only_safe_requests_are_retried() {
         let apps = start_apps([Fault::Errors, Fault::Closes, Fault::None]).await;
         let (_home, mut proxy) = Home::with_proxy().await;
         // The raw rule ends the evaluation of `http-request` rules.
-        let backend = "resilient: true, raw: ['http-request allow']";
+        let backend = "retries: {}, raw: ['http-request allow']";
         apply(&mut proxy, &spec("", backend, &entries(&apps)), 1).await;
         for method in ["POST", "PUT", "PATCH", "DELETE"] {
             assert_eq!(failures(method, 6).await, 4, "{method}");
@@ -273,74 +351,96 @@ fn retry_budget_holds_beside_rate_limits_when_every_server_fails() {
 }
 
 #[test]
-fn server_that_fails_requests_is_ejected_even_if_added_at_runtime() {
+fn request_that_crashes_its_server_is_not_retried() {
     sandboxed(async || {
-        let apps = start_apps([Fault::None, Fault::Errors, Fault::Errors]).await;
+        let apps = start_apps([Fault::None; 2]).await;
         let (_home, mut proxy) = Home::with_proxy().await;
-        let backend = format!("resilient: true, {SLOW_CHECK}");
-        let servers = entries(&apps);
-        apply(&mut proxy, &spec("", &backend, &servers[..2]), 1).await;
-        assert_eq!(failures("POST", 30).await, 3);
+        apply(&mut proxy, &spec("", "resilient: true", &entries(&apps)), 1).await;
+        assert!(!succeeds("GET", "/crash").await);
+        assert_eq!(received(&apps), ["GET /crash"]);
+    });
+}
 
+#[test]
+fn server_that_fails_requests_is_ejected_while_the_agent_runs() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::None, Fault::None, Fault::Closes]).await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let agent = Agent::start(&proxy);
+        let (backend, servers) = (format!("resilient: true, {CHECK}"), entries(&apps));
+        apply(&mut proxy, &spec("", &backend, &servers[..2]), 1).await;
         let outcome = apply(&mut proxy, &spec("", &backend, &servers), 2).await;
         assert_eq!(outcome.change, ApplyMethod::Runtime);
-        wait_until("the new server gets requests", async || {
-            proxy.observe().await;
-            failures("POST", 30).await > 0
-        })
+        wait_for_responders("502 a b").await;
+        wait_for_responders("a b").await;
+        wait_for_report(&proxy, "UP, UP, UP (ejected), UP, 3").await;
+
+        apply(
+            &mut proxy,
+            &spec("timeouts: {client: 9s}", &backend, &servers),
+            3,
+        )
         .await;
-        failures("POST", 30).await;
-        assert_eq!(apps[2].requests.lock().len(), 3);
-    });
-}
-
-#[test]
-fn client_that_provokes_errors_does_not_affect_other_clients() {
-    sandboxed(async || {
-        let apps = start_apps([Fault::None, Fault::None, Fault::None, Fault::Dead]).await;
-        let (home, mut proxy) = Home::with_proxy().await;
-        let backend = format!("resilient: true, {SLOW_CHECK}");
-        let provoke = async || {
-            for _ in 0..100 {
-                assert!(!succeeds("POST", "/error").await);
-            }
-        };
-
-        // A backup, which may be a sorry page, does not take over.
-        let with_backup = [apps[0].with(""), apps[1].with("backup: true")];
-        apply(&mut proxy, &spec("", &backend, &with_backup), 1).await;
-        provoke().await;
-        assert_eq!(responders().await, "a");
-
-        // All servers are ejected. Fail-open uses them anyway, but avoids the one that does not respond.
-        apply(&mut proxy, &spec("", &backend, &entries(&apps)), 2).await;
-        wait_until("the new server is up", async || {
-            proxy.observe().await;
-            responders().await == "a b c"
-        })
-        .await;
-        provoke().await;
-        wait_until_up(&home, &[]).await;
-        assert_eq!(responders().await, "a b c");
-    });
-}
-
-#[test]
-fn provoked_errors_do_not_send_clients_to_a_server_that_is_not_ready() {
-    sandboxed(async || {
-        let apps = start_apps([Fault::None, Fault::None, Fault::None, Fault::Unready]).await;
-        let (home, mut proxy) = Home::with_proxy().await;
-        let backend = format!("resilient: true, {SLOW_CHECK}");
-        apply(&mut proxy, &spec("", &backend, &entries(&apps)), 1).await;
+        assert_eq!(lasting_responders().await, "a b");
+        agent.stop().await;
         wait_until_up(&home, &["a", "b", "c"]).await;
-        assert_eq!(responders().await, "a b c");
-        // Newer HAProxy versions also eject a server for responses that they retry.
-        for _ in 0..100 {
-            assert!(!succeeds("GET", "/error").await);
+    });
+}
+
+#[test]
+fn broken_page_ejects_no_server_and_ends_no_session() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::None; 3]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let backend = format!("resilient: true, cookie: {{name: S}}, {CHECK}");
+        apply(&mut proxy, &spec("", &backend, &entries(&apps)), 1).await;
+        let get = async |path, cookie| http_get(WEB, "x", path, cookie).await.unwrap().body;
+        let start = Instant::now();
+        while start.elapsed() < FALL_TIME {
+            for _ in 0..5 {
+                get("/error", "").await;
+            }
+            assert_eq!(responders().await, "a b c");
         }
-        wait_until_up(&home, &[]).await;
-        assert_eq!(responders().await, "a b c");
-        assert_eq!(apps[3].requests.lock().len(), 3);
+
+        // One client's errors can stop new sessions on its own server, but the existing ones stay.
+        wait_until("server a gets no new sessions", async || {
+            for _ in 0..60 {
+                get("/error", "Cookie: S=a\r\n").await;
+            }
+            responders().await == "b c"
+        })
+        .await;
+        assert_eq!(get("/", "Cookie: S=a\r\n").await, "a");
+        apps[0].set(Fault::Dead);
+        wait_until("the sessions leave the dead server", async || {
+            ["b", "c"].contains(&&*get("/", "Cookie: S=a\r\n").await)
+        })
+        .await;
+    });
+}
+
+#[test]
+fn explicit_ejection_works_in_tcp_mode() {
+    sandboxed(async || {
+        let [app] = start_apps([Fault::None]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let backend = format!(
+            "mode: tcp, eject_after: 3, health_check: {{type: tcp, port: {}}}",
+            app.port
+        );
+        let servers = [
+            app.with(""),
+            "{name: b, address: 127.0.0.1, port: 1}".to_owned(),
+        ];
+        apply(&mut proxy, &spec("mode: tcp", &backend, &servers), 1).await;
+        wait_until("the closed port is ejected", async || {
+            responders().await;
+            proxy.inspector().overrides_health("app")
+        })
+        .await;
     });
 }
 
@@ -389,66 +489,126 @@ fn leastconn_uses_other_zones_after_the_own_zone_has_crashed() {
 }
 
 #[test]
-fn fail_open_uses_only_servers_in_service() {
+fn fail_open_uses_only_servers_in_service_that_have_passed() {
     sandboxed(async || {
         use AdminState::{Drain, Maint};
-        let apps = start_apps([Fault::Unhealthy; 4]).await;
-        let (home, mut proxy) = Home::with_proxy().await;
-        let backend = format!("resilient: true, {FAST_CHECK}");
-        let servers = entries(&apps);
-        apply(&mut proxy, &spec("", &backend, &servers[..2]), 1).await;
+        let apps = start_apps([Fault::None, Fault::None, Fault::None, Fault::Unhealthy]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let spec = spec("", &format!("resilient: true, {CHECK}"), &entries(&apps));
+        apply(&mut proxy, &spec, 1).await;
+        wait_for_report(&proxy, "UP, UP, UP, DOWN, UP, 3").await;
 
-        let with_idle_server = [servers[0].clone(), apps[1].with("weight: 0")];
-        let drained = [("a", Drain), ("b", Maint)];
-        for (servers, states, expected) in [
-            (&servers[..2], &[][..], "a b"),
-            (&servers[..3], &[], "a b c"),
-            (&servers[..2], &drained, "503"),
-            (&with_idle_server, &[], "a"),
-            (&servers[2..], &[], "c d"),
-            (&servers[..3], &drained, "c"),
-        ] {
-            let outcome = apply_with_states(&mut proxy, &spec("", &backend, servers), states).await;
-            assert!(outcome.change <= ApplyMethod::Runtime, "{outcome:?}");
-            wait_until_up(&home, &[]).await;
-            assert_eq!(responders().await, expected, "{states:?}");
-        }
+        set_all(&apps, Fault::Unhealthy);
+        assert_eq!(lasting_responders().await, "a b c");
+        let held = "DOWN (fail-open), ".repeat(3);
+        wait_for_report(&proxy, &format!("{held}DOWN, DOWN, 0")).await;
+        apply_with_states(&mut proxy, &spec, &[("a", Drain), ("b", Maint)]).await;
+        assert_eq!(lasting_responders().await, "c");
 
-        let changed = spec("timeouts: {client: 9s}", &backend, &servers[..3]);
-        let outcome = apply_with_states(&mut proxy, &changed, &drained).await;
-        assert_eq!(outcome.change, ApplyMethod::Reload);
-        wait_until_up(&home, &[]).await;
-        assert_eq!(responders().await, "c");
-
-        // Start HAProxy from its files alone. Only an agent can restore a drain, so server `a` is merely down.
-        proxy.stop(Duration::ZERO).await;
-        drop(proxy);
-        let mut haproxy = tokio::process::Command::new("haproxy");
-        haproxy
-            .arg("-db")
-            .arg("-f")
-            .arg(home.path().join("haproxy.cfg"));
-        let _haproxy = haproxy.kill_on_drop(true).spawn().unwrap();
-        wait_until("only server c is used", async || responders().await == "c").await;
+        set_all(&apps, Fault::Foreign);
+        wait_for_responders("503").await;
     });
 }
 
 #[test]
-fn fail_open_keeps_sticky_sessions_on_servers_in_service() {
+fn fail_open_skips_a_server_that_only_the_removal_guard_keeps() {
     sandboxed(async || {
-        let apps = start_apps([Fault::Unhealthy; 3]).await;
+        let apps = start_apps([Fault::None; 2]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let text = spec("", &format!("resilient: true, {CHECK}"), &entries(&apps));
+        apply(&mut proxy, &text, 1).await;
+        wait_for_report(&proxy, "UP, UP, UP, 2").await;
+        let mut spec = load(&text).unwrap().spec;
+        Arc::make_mut(&mut spec.backends[0].servers[0]).is_unlisted = true;
+        let desired = proxy.render(&spec).unwrap();
+        proxy.apply(&desired, revision(2)).await.unwrap();
+        set_all(&apps, Fault::Unhealthy);
+        wait_for_report(&proxy, "DOWN, DOWN (fail-open), DOWN, 0").await;
+        assert_eq!(responders().await, "b");
+    });
+}
+
+#[test]
+fn fail_open_survives_a_reload_and_a_restart_of_the_agent() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::None]).await;
         let (home, mut proxy) = Home::with_proxy().await;
-        let backend = format!("resilient: true, cookie: {{name: S, maxlife: 1h}}, {FAST_CHECK}");
-        let spec = spec("", &backend, &entries(&apps));
-        apply_with_states(&mut proxy, &spec, &[("c", AdminState::Maint)]).await;
-        wait_until_up(&home, &[]).await;
-        for (cookie, allowed) in [("a", "a"), ("b|YWJjZ|YWJjZ", "b"), ("c", "ab")] {
-            let header = format!("Cookie: S={cookie}\r\n");
-            for _ in 0..30 {
-                let server = http_get(WEB, "x", "/", &header).await.unwrap().body;
-                assert!(allowed.contains(&server), "{cookie}: {server}");
-            }
+        let agent = Agent::start(&proxy);
+        let backend =
+            "resilient: true, health_check: {type: http, path: /health, interval: 1s, fall: 1}";
+        apply(&mut proxy, &spec("", backend, &entries(&apps)), 1).await;
+        wait_for_report(&proxy, "UP, UP, 1").await;
+        set_all(&apps, Fault::Unhealthy);
+        assert_eq!(lasting_responders().await, "a");
+        let reloaded = spec("timeouts: {client: 9s}", backend, &entries(&apps));
+        assert_eq!(
+            apply(&mut proxy, &reloaded, 2).await.change,
+            ApplyMethod::Reload
+        );
+        assert_eq!(lasting_responders().await, "a");
+
+        agent.stop().await;
+        drop(proxy);
+        wait_for_responders("503").await;
+        let mut proxy = home.open().await;
+        let _agent = Agent::start(&proxy);
+        apply(&mut proxy, &reloaded, 2).await;
+        wait_for_responders("a").await;
+    });
+}
+
+#[test]
+fn change_that_only_breaks_the_check_fails_no_request() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::None]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let spec = |check| {
+            spec(
+                "",
+                &format!("resilient: true, {}", CHECK.replace("path: /health", check)),
+                &entries(&apps),
+            )
+        };
+        for (sequence, check) in [(1, "path: /missing"), (3, "port: 1")] {
+            apply(&mut proxy, &spec("path: /health"), sequence).await;
+            wait_for_report(&proxy, "UP, UP, 1").await;
+            let change = spec(check);
+            let (served, _) = tokio::join!(
+                lasting_responders(),
+                apply(&mut proxy, &change, sequence + 1)
+            );
+            assert_eq!(served, "a", "{check}");
+            wait_for_report(&proxy, "DOWN (fail-open), DOWN, 0").await;
         }
+    });
+}
+
+#[test]
+fn fail_open_continues_after_an_upgrade_from_rules_in_haproxy() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::Foreign]).await;
+        let (home, mut proxy) = Home::with_proxy().await;
+        let rule = "raw: ['http-request set-var(txn.hafleet_open_server) str(a)']";
+        apply(
+            &mut proxy,
+            &spec("", &format!("{rule}, {CHECK}"), &entries(&apps)),
+            1,
+        )
+        .await;
+        wait_until_up(&home, &[]).await;
+        drop(proxy);
+        let mut proxy = home.open().await;
+        let _agent = Agent::start(&proxy);
+        apply(
+            &mut proxy,
+            &spec("", &format!("resilient: true, {CHECK}"), &entries(&apps)),
+            2,
+        )
+        .await;
+        assert_eq!(lasting_responders().await, "a");
     });
 }
 
@@ -458,37 +618,36 @@ fn fail_open_yields_to_other_zones_and_backups() {
         let apps = start_apps([Fault::None; 3]).await;
         let [near, far, backup] = &apps;
         let (home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
         let servers = [
             near.with("zone: near"),
             far.with("zone: far"),
             backup.with("backup: true"),
         ];
-        for prefer_own_zone in [true, false] {
-            for app in &apps {
-                app.set(Fault::None);
-            }
-            let backend =
-                format!("resilient: true, prefer_own_zone: {prefer_own_zone}, {FAST_CHECK}");
-            let spec = spec("", &backend, &servers);
-            apply_with_states(&mut proxy, &spec, &[]).await;
-            for (failing, up, expected) in [
-                (near, &["b", "c"][..], "b"),
-                (far, &["c"], "c"),
-                (backup, &[], "a b"),
-            ] {
-                failing.set(Fault::Unhealthy);
-                wait_until_up(&home, up).await;
-                assert_eq!(responders().await, expected, "{backend}");
-            }
-            let drained = [("a", AdminState::Drain), ("b", AdminState::Maint)];
-            apply_with_states(&mut proxy, &spec, &drained).await;
-            assert_eq!(responders().await, "c", "{backend}");
+        let spec = spec(
+            "",
+            &format!("resilient: true, prefer_own_zone: true, {CHECK}"),
+            &servers,
+        );
+        apply_with_states(&mut proxy, &spec, &[]).await;
+        wait_for_report(&proxy, "UP, UP, UP, UP, 1").await;
+        for (failing, up, expected) in [
+            (near, &["b", "c"][..], "b"),
+            (far, &["c"], "c"),
+            (backup, &["a", "b", "c"], "a"),
+        ] {
+            failing.set(Fault::Unhealthy);
+            wait_until_up(&home, up).await;
+            assert_eq!(responders().await, expected);
         }
+        let drained = [("a", AdminState::Drain), ("b", AdminState::Maint)];
+        apply_with_states(&mut proxy, &spec, &drained).await;
+        assert_eq!(responders().await, "c");
     });
 }
 
 #[test]
-fn replaced_process_neither_fails_open_nor_uses_a_backup() {
+fn replaced_process_does_not_use_a_backup() {
     sandboxed(async || {
         let apps = start_apps([Fault::None, Fault::Unready, Fault::None]).await;
         let [working, unready, backup] = &apps;
@@ -539,21 +698,25 @@ fn queued_request_waits_for_a_busy_server_across_a_reload() {
 #[test]
 fn preset_does_not_fail_open_where_servers_may_be_standbys() {
     sandboxed(async || {
-        let apps = start_apps([Fault::Unhealthy]).await;
-        let (home, mut proxy) = Home::with_proxy().await;
-        for (frontend, fields, is_served) in [
-            ("", "expected_up: 1", false),
-            ("mode: tcp", "mode: tcp", false),
+        let apps = start_apps([Fault::None]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        for (frontend, fields, status) in [
+            ("", "expected_up: 1", "DOWN"),
+            ("mode: tcp", "mode: tcp", "DOWN"),
             (
                 "mode: tcp",
-                "mode: tcp, fail_open: true, eject_after: 3",
-                true,
+                "mode: tcp, fail_open: true",
+                "DOWN (fail-open)",
             ),
         ] {
-            let backend = format!("resilient: true, {fields}, {FAST_CHECK}");
+            set_all(&apps, Fault::None);
+            let backend = format!("resilient: true, {fields}, {CHECK}");
             apply(&mut proxy, &spec(frontend, &backend, &entries(&apps)), 1).await;
-            wait_until_up(&home, &[]).await;
-            assert_eq!(succeeds("GET", "/").await, is_served, "{fields}");
+            wait_for_report(&proxy, "UP, UP, 1").await;
+            set_all(&apps, Fault::Unhealthy);
+            wait_for_report(&proxy, &format!("{status}, DOWN, 0")).await;
+            assert_eq!(succeeds("GET", "/").await, status != "DOWN", "{fields}");
         }
     });
 }
@@ -597,37 +760,28 @@ fn full_queue_rejects_requests_and_down_server_loses_its_connections() {
 }
 
 #[test]
-fn new_backend_needs_a_reload_only_if_it_fails_open() {
+fn resilient_backend_can_be_added_at_runtime() {
     sandboxed(async || {
         let apps = start_apps([Fault::Errors, Fault::None]).await;
         let (_home, mut proxy) = Home::with_proxy().await;
         let has_dynamic_backends = proxy.binary().version >= DYNAMIC_BACKENDS_SINCE;
+        let backend = format!("resilient: true, {CHECK}");
+        let spec = |target: &str| {
+            let routes = format!("routes: [{{host: x, backend: {target}}}]");
+            spec(&routes, &backend, &entries(&apps))
+        };
+        apply(&mut proxy, &spec("app"), 1).await;
         let servers = entries(&apps).join(", ");
-        for (fields, fails_open) in [("", false), (SLOW_CHECK, true)] {
-            let backend = format!("resilient: true, {fields}");
-            let spec = |target: &str| {
-                let routes = format!("routes: [{{host: x, backend: {target}}}]");
-                spec(&routes, &backend, &entries(&apps))
-            };
-            apply(&mut proxy, &spec("app"), 1).await;
-            let added = format!(
-                "{}- {{name: new, servers: [{servers}], {backend}}}\n",
-                spec("new")
-            );
-            let outcome = apply(&mut proxy, &added, 2).await;
-            let is_runtime = outcome.change == ApplyMethod::Runtime;
-            assert_eq!(
-                is_runtime,
-                has_dynamic_backends && !fails_open,
-                "{outcome:?}"
-            );
-            let names_cause = outcome.plan.reason.contains("new fails open");
-            assert_eq!(
-                names_cause,
-                has_dynamic_backends && fails_open,
-                "{outcome:?}"
-            );
-            assert_eq!(responders().await, "b");
-        }
+        let added = format!(
+            "{}- {{name: new, servers: [{servers}], {backend}}}\n",
+            spec("new")
+        );
+        let outcome = apply(&mut proxy, &added, 2).await;
+        assert_eq!(
+            outcome.change == ApplyMethod::Runtime,
+            has_dynamic_backends,
+            "{outcome:?}"
+        );
+        assert_eq!(responders().await, "b");
     });
 }

@@ -120,14 +120,7 @@ fn any_spec(case: u64) -> impl Strategy<Value = Value> {
         denied,
     );
     (servers, files, select(targets)).prop_map(move |(servers, files, routed)| {
-        let (plain, sticky, optional, mut open) = servers;
-        // These servers fail their health checks, so every response comes from fail-open. Its choice is random, so
-        // only one server has a weight.
-        for (index, server) in open.iter_mut().enumerate() {
-            server["port"] = json!(LIVE_SERVER.port());
-            server["weight"] = json!(u8::from(index as u64 == case % 2));
-        }
-        let failing_check = json!({"type": "tcp", "interval": "50ms", "fall": 1, "port": 9002});
+        let (plain, sticky, optional, open) = servers;
         let (tenants, tags, denied) = files;
         let check = json!({"type": "tcp", "interval": "50ms", "fall": 2});
         // This server must never be in slow start. Slow start would lower its `maxconn`, and the concurrent requests
@@ -145,7 +138,7 @@ fn any_spec(case: u64) -> impl Strategy<Value = Value> {
                 {"name": "plain", "health_check": check, "servers": plain},
                 {"name": "sticky", "health_check": check, "cookie": {"name": "S"}, "servers": sticky},
                 {"name": optional_backend, "health_check": check, "servers": optional},
-                {"name": "open", "resilient": true, "max_queue": 9, "health_check": failing_check, "servers": open},
+                {"name": "open", "resilient": true, "max_queue": 9, "health_check": check, "servers": open},
                 {"name": "limited", "health_check": {"type": "tcp", "interval": "50ms", "slow_start": "5m"}, "timeouts": {"queue": "1s"}, "servers": [limited]},
             ],
         })
@@ -160,14 +153,8 @@ fn with_port(spec: &Value, port: u16) -> String {
 
 /// Generates a Runtime API command that edits a map, as `(verb, map file name, arguments)`.
 fn any_manual_edit() -> impl Strategy<Value = (&'static str, &'static str, Vec<&'static str>)> {
-    let files = vec![
-        "tenants.map",
-        "tags.map",
-        "motd.map",
-        "web.hosts.map",
-        "hafleet.fail-open.map",
-    ];
-    let keys = vec!["t", "u", "motd", "routed.com", "0/open"];
+    let files = vec!["tenants.map", "tags.map", "motd.map", "web.hosts.map"];
+    let keys = vec!["t", "u", "motd", "routed.com"];
     (
         select(vec!["add", "add", "set", "del"]),
         select(files),

@@ -39,6 +39,7 @@ pub fn effective_spec(
             false => endpoints.servers_of(&spec, backend),
         };
         let added = add_servers(&spec, backend, &discovered, agents);
+        mark_unlisted(backend, &added, endpoints);
         if let Some(zone) = zone
             && backend.prefers_own_zone()
         {
@@ -77,6 +78,26 @@ pub fn add_servers<'a>(
         .map(|endpoint| Arc::new(endpoint.to_server(&backend.discovered)));
     backend.servers.extend(servers);
     added
+}
+
+/// Marks the servers whose removal is deferred. `backend.servers` must end with the servers for `discovered`.
+fn mark_unlisted(backend: &mut Backend, discovered: &[&Endpoint], endpoints: &Endpoints) {
+    let sources = endpoints.backend_sources.get(&backend.name).into_iter();
+    let records = sources.flatten().filter_map(|id| endpoints.sources.get(id));
+    let deferred = records.clone().flat_map(|record| &record.deferred);
+    let mut unlisted: BTreeSet<_> = deferred.map(Endpoint::socket_addr).collect();
+    if unlisted.is_empty() {
+        return;
+    }
+    for listed in records.flat_map(|record| &record.servers) {
+        unlisted.remove(&listed.socket_addr());
+    }
+    let servers = backend.servers.iter_mut().rev();
+    for (server, endpoint) in servers.zip(discovered.iter().rev()) {
+        if unlisted.contains(&endpoint.socket_addr()) {
+            Arc::make_mut(server).is_unlisted = true;
+        }
+    }
 }
 
 #[derive(PartialEq)]
@@ -137,6 +158,7 @@ impl Endpoint {
             // The endpoint's zone is not copied. It is unvalidated external text, which must not reach templates.
             zone: None,
             is_zone_backup: false,
+            is_unlisted: false,
             maxconn: settings.maxconn,
             tls: settings.tls.clone(),
             send_proxy: settings.send_proxy,

@@ -1,7 +1,7 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::endpoints::{Service, ServiceKind};
+use crate::endpoints::{Service, ServiceKind, SourceRecord};
 use crate::spec::{ServerLimit, load};
 
 fn spec() -> Spec {
@@ -59,6 +59,30 @@ fn endpoints_for(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
         backends: [(backend.to_owned(), servers)].into(),
         ..Endpoints::default()
     }
+}
+
+#[test]
+fn server_with_a_deferred_removal_is_marked_as_unlisted() {
+    let listed = Endpoint {
+        port: 8081,
+        ..endpoint("listed", "a")
+    };
+    let (deferred, spec) = (endpoint("deferred", "a"), spec());
+    let mut endpoints = endpoints_for("app", vec![deferred.clone(), listed.clone()]);
+    let ids = SourceId::of_backend(&spec, &spec.backends[0]);
+    let record = SourceRecord {
+        servers: vec![listed],
+        deferred: vec![deferred],
+        ..SourceRecord::default()
+    };
+    endpoints.sources.insert(ids[0].clone(), record);
+    endpoints.backend_sources.insert("app".to_owned(), ids);
+    let servers = effective(&endpoints, None).backends.remove(0).servers;
+    let unlisted = servers.iter().filter(|server| server.is_unlisted);
+    assert_eq!(
+        Vec::from_iter(unlisted.map(|server| &server.name)),
+        ["deferred"]
+    );
 }
 
 #[test]

@@ -49,19 +49,19 @@ with_policy! {
         /// keeps `resilient` from ejecting servers and failing open.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub expected_up: Option<u32>,
-        /// Whether to apply the preset for retries, ejection, fail-open, `balance` and the connect timeout. Explicit fields
+        /// Whether to apply the preset for retries, ejection, fail-open and the connect timeout. Explicit fields
         /// and `raw` lines win. Defaults to `defaults.resilient` in `http` mode.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub resilient: Option<bool>,
         /// Retries of failed requests on another server.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub retries: Option<Retries>,
-        /// The number of consecutive failed requests that mark a server down, until it passes its health check again.
-        /// Requires `fail_open`. 0 disables ejection.
+        /// The least number of failed requests before a server that is clearly worse than its peers is ejected. 0 disables
+        /// ejection.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub eject_after: Option<u16>,
-        /// Whether to use the servers that are down while no server is up. Drained servers and servers in maintenance are
-        /// never used.
+        /// Whether to keep using servers that passed their health check recently while no server passes it. Drained servers
+        /// and servers in maintenance are never used.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub fail_open: Option<bool>,
         /// The number of queued requests at which further requests are rejected. Requests queue at a server's `maxconn`.
@@ -373,6 +373,9 @@ pub struct Server {
     /// node sets this field in its own copy of the spec, just before rendering.
     #[serde(skip)]
     pub is_zone_backup: bool,
+    /// Whether no source lists this discovered server any more, but discovery has deferred its removal.
+    #[serde(skip)]
+    pub is_unlisted: bool,
     /// The maximum number of concurrent connections to the server. Excess connections are queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<ServerLimit>,

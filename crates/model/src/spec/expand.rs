@@ -112,23 +112,28 @@ fn mappings<'a>(root: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut 
 /// Replaces `resilient` in `fields`, the untyped form of `backend`, with the fields that the preset implies. If those
 /// fields would behave differently, sets `resilient: true` instead and returns `false`.
 fn expand_resilient(spec: &Spec, backend: &Backend, fields: &mut Fields) -> bool {
-    let preset = spec.resilience(backend);
+    let mut preset = spec.resilience(backend);
     let mut explicit = backend.clone();
     explicit.resilient = Some(false);
-    let plain = spec.resilience(&explicit);
     let before = json!(explicit);
 
-    if preset.balance != plain.balance {
-        explicit.balance = Some(preset.balance.clone());
-    }
     explicit.timeouts.connect = preset.connect_timeout;
     explicit.timeouts.queue = preset.queue_timeout;
-    explicit.retries = explicit
-        .retries
-        .or(preset.retries.as_ref().map(|_| Retries::default()));
+    if let (None, Some(policy)) = (&explicit.retries, &mut preset.retries) {
+        let defaults = Retries::default();
+        explicit.retries = Some(Retries {
+            on: Some(policy.on.clone()),
+            budget: policy.budget.unwrap_or(defaults.budget),
+            ..defaults
+        });
+        // Without sticky sessions, HAProxy selects another active server for each retry anyway.
+        policy.redispatch = true;
+    }
     explicit.eject_after = explicit.eject_after.or(preset.eject_after);
     explicit.fail_open = explicit.fail_open.or(preset.fail_open.then_some(true));
-    if spec.resilience(&explicit) != preset {
+    // 0.5.0 rejects `eject_after` without fail-open.
+    let is_accepted = preset.fail_open || preset.eject_after.is_none();
+    if !is_accepted || spec.resilience(&explicit) != preset {
         fields.insert("resilient".to_owned(), true.into());
         return false;
     }

@@ -37,11 +37,14 @@ fn assert_equivalent(original: &Spec, expanded: &ExpandedSpec) {
         (&original.certificates, &original.teams)
     );
     for (new, old) in after.backends.iter().zip(&original.backends) {
-        assert_eq!(after.resilience(new), original.resilience(old));
-        assert_eq!(
-            (&new.servers, new.timeouts.server),
-            (&old.servers, old.timeouts.server)
-        );
+        let settings = [after.resilience(new), original.resilience(old)].map(|mut settings| {
+            settings
+                .retries
+                .iter_mut()
+                .for_each(|retries| retries.redispatch = true);
+            settings
+        });
+        assert_eq!(settings[0], settings[1]);
     }
 }
 

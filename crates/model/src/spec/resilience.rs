@@ -9,12 +9,19 @@ use serde_json::Value;
 
 use super::{Backend, Mode, Spec, TimeSpan};
 
-// The manual's section on resilience gives the measurements behind these values.
-const PRESET_BALANCE: &str = "leastconn";
+// The design notes give the measurements behind these values.
 const PRESET_CONNECT_TIMEOUT: TimeSpan = TimeSpan::from_secs(1);
 /// HAProxy's queue timeout defaults to the connect timeout, which is 5 s without the preset.
 const PRESET_QUEUE_TIMEOUT: TimeSpan = TimeSpan::from_secs(5);
 const PRESET_EJECT_AFTER: u16 = 3;
+/// A reset or status 500 is often the request's fault, so a retry would crash or load another server.
+const PRESET_RETRY_ON: [RetryOn; 4] = [
+    RetryOn::Connect,
+    RetryOn::Status(502),
+    RetryOn::Status(503),
+    RetryOn::Status(504),
+];
+const PRESET_RETRY_BUDGET: u8 = 5;
 
 /// Retries of failed requests on another server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -105,17 +112,24 @@ impl JsonSchema for RetryOn {
 /// The settings of a backend after the `resilient` preset is resolved. See [`Spec::resilience`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resilience {
-    /// The value of the generated `balance` line.
-    pub balance: String,
     /// `None` leaves the timeout to `defaults` and `raw` lines.
     pub connect_timeout: Option<TimeSpan>,
     /// `None` leaves the timeout to `defaults`, `raw` lines and the connect timeout.
     pub queue_timeout: Option<TimeSpan>,
     /// `None` leaves retries to HAProxy's defaults and `raw` lines.
     pub retries: Option<RetryPolicy>,
-    /// The number of consecutive failures that eject a server, or `None` without ejection.
+    /// The least number of failures before an ejection, or `None` without ejection.
     pub eject_after: Option<u16>,
     pub fail_open: bool,
+    /// Whether a cookie, a stick table or hashing ties clients to their servers.
+    pub is_sticky: bool,
+}
+
+impl Resilience {
+    /// Returns whether the agent may override the health of the backend's servers.
+    pub fn needs_agent(&self) -> bool {
+        self.eject_after.is_some() || self.fail_open
+    }
 }
 
 /// [`Retries`] with all defaults resolved.
@@ -126,7 +140,7 @@ pub struct RetryPolicy {
     pub on: Vec<RetryOn>,
     /// `None` if retries are unlimited, or limited to failed connections.
     pub budget: Option<u8>,
-    /// Whether every retry selects another server. False if a `raw` line decides that.
+    /// Whether every retry selects another server, even with hashing or sticky sessions.
     pub redispatch: bool,
 }
 
@@ -180,9 +194,9 @@ impl<'a> RawLines<'a> {
         lines.flatten().copied().find(|word| options.contains(word))
     }
 
-    /// Returns a keyword that defines or selects servers, or takes them out of service. hafleet then does not know
-    /// which servers fail-open may use.
-    pub(super) fn fail_open_conflict(&self) -> Option<&'a str> {
+    /// Returns a keyword that defines or selects servers, or takes them out of service. The agent then does not know
+    /// which servers have the traffic, or may have it.
+    pub(super) fn server_conflict(&self) -> Option<&'a str> {
         let directive = self.0.iter().find_map(|words| match words[..] {
             [
                 keyword @ ("server" | "server-template" | "use-server" | "force-persist"),
@@ -202,25 +216,27 @@ impl<'a> RawLines<'a> {
 impl Spec {
     /// Returns the effective settings of `backend`. Explicit fields and `raw` lines win over the `resilient` preset.
     pub fn resilience(&self, backend: &Backend) -> Resilience {
-        let retries = backend.retries.as_ref();
+        let (retries, raw) = (backend.retries.as_ref(), RawLines::new(self, backend));
         let mut settings = Resilience {
-            balance: backend.configured_balance().to_owned(),
             connect_timeout: backend.timeouts.connect,
             queue_timeout: backend.timeouts.queue,
             retries: retries.map(|retries| RetryPolicy::new(retries, backend.mode)),
             eject_after: backend.eject_after.filter(|errors| *errors > 0),
             fail_open: backend.fail_open == Some(true),
+            is_sticky: backend.cookie.is_some()
+                || backend.uses_hashing()
+                || raw.has(&["cookie"])
+                || raw.has(&["stick"]),
         };
         // Backends that come from parts, services and load balancers always set `resilient` themselves.
         let inherits_preset = self.defaults.resilient && backend.mode == Mode::Http;
         if backend.resilient.unwrap_or(inherits_preset) {
-            self.apply_preset(backend, &mut settings);
+            self.apply_preset(backend, &raw, &mut settings);
         }
         settings
     }
 
-    fn apply_preset(&self, backend: &Backend, settings: &mut Resilience) {
-        let raw = RawLines::new(self, backend);
+    fn apply_preset(&self, backend: &Backend, raw: &RawLines<'_>, settings: &mut Resilience) {
         let (own, defaults) = (&backend.timeouts, &self.defaults.timeouts);
         if own.connect.or(defaults.connect).is_none() && !raw.has(&["timeout", "connect"]) {
             settings.connect_timeout = Some(PRESET_CONNECT_TIMEOUT);
@@ -228,28 +244,25 @@ impl Spec {
                 settings.queue_timeout = Some(PRESET_QUEUE_TIMEOUT);
             }
         }
-        if settings.retries.is_none() && !raw.has(&["retry-on"]) {
-            let preset = RetryPolicy::new(&Retries::default(), backend.mode);
+        // Another server would not have the client's session.
+        if settings.retries.is_none() && !settings.is_sticky && !raw.has(&["retry-on"]) {
+            let retries = Retries {
+                on: (backend.mode == Mode::Http).then(|| PRESET_RETRY_ON.to_vec()),
+                budget: PRESET_RETRY_BUDGET,
+                ..Retries::default()
+            };
             settings.retries = Some(RetryPolicy {
-                count: preset.count.filter(|_| !raw.has(&["retries"])),
-                redispatch: !raw.has(&["option", "redispatch"])
-                    && !raw.has(&["no", "option", "redispatch"]),
-                ..preset
+                count: (!raw.has(&["retries"])).then_some(retries.count),
+                redispatch: false,
+                ..RetryPolicy::new(&retries, backend.mode)
             });
         }
-        if backend.health_check.is_none() {
-            return;
-        }
-        if backend.balance.is_none() {
-            PRESET_BALANCE.clone_into(&mut settings.balance);
-        }
         // Here a failed check may mean that the server must not be used, as with a database's standby.
-        if backend.mode == Mode::Tcp || backend.expected_up.is_some() {
+        let may_have_standby = backend.mode == Mode::Tcp || backend.expected_up.is_some();
+        if backend.health_check.is_none() || may_have_standby || raw.server_conflict().is_some() {
             return;
         }
-        if backend.fail_open.is_none() {
-            settings.fail_open = raw.fail_open_conflict().is_none();
-        }
+        settings.fail_open = backend.fail_open.unwrap_or(true);
         let ejection_options = ["observe", "error-limit", "on-error"];
         let has_queue = backend.discovered.maxconn.is_some()
             || backend
@@ -257,13 +270,14 @@ impl Spec {
                 .iter()
                 .any(|server| server.maxconn.is_some())
             || raw.server_option(&["maxconn"]).is_some();
-        let can_eject = settings.fail_open
-            // A client that provokes errors could otherwise make other clients' queued requests fail.
+        // With hashing, servers get different requests, so their failures are not comparable.
+        let can_eject = !backend.uses_hashing()
+            // The other servers' queues would have to take the ejected server's requests.
             && !has_queue
             && !backend.close_when_down
             && !raw.closes_sessions()
             && raw.server_option(&ejection_options).is_none()
-            // A client that provokes errors could otherwise move everyone to the backup, which may be a sorry page.
+            // If the remaining servers fell, clients would briefly get the backup, which may be a sorry page.
             && !backend.has_explicit_backup();
         if backend.eject_after.is_none() && can_eject {
             settings.eject_after = Some(PRESET_EJECT_AFTER);

@@ -20,7 +20,6 @@ fn summary(spec: &super::Spec) -> String {
         format!("retries={count}x{}", retries.on.len())
     });
     let words = [
-        Some(settings.balance),
         settings.connect_timeout.map(|timeout| timeout.to_string()),
         retries,
         settings.eject_after.map(|errors| format!("eject={errors}")),
@@ -34,25 +33,31 @@ fn preset_yields_to_fields_and_raw_lines() {
     let on = "resilient: true";
     #[rustfmt::skip]
     let cases = [
-        ("", "CHECK", "roundrobin"),
-        ("", "CHECK, resilient: true", "leastconn 1s retries=3x6 eject=3 open"),
-        (on, "CHECK", "leastconn 1s retries=3x6 eject=3 open"),
-        (on, "CHECK, resilient: false", "roundrobin"),
-        (on, "", "roundrobin 1s retries=3x6"),
-        (on, "CHECK, mode: tcp", "roundrobin"),
-        ("", "CHECK, mode: tcp, resilient: true", "leastconn 1s retries=3x1"),
-        (on, "CHECK, expected_up: 1", "leastconn 1s retries=3x6"),
-        (on, "CHECK, balance: roundrobin, timeouts: {connect: 2s}", "roundrobin 2s retries=3x6 eject=3 open"),
-        (on, "CHECK, retries: {count: 1, on: [reset, 503]}, eject_after: 5", "leastconn 1s retries=1x2 eject=5 open"),
-        (on, "CHECK, retries: {count: 0}, eject_after: 0", "leastconn 1s retries=0x1 open"),
-        (on, "CHECK, fail_open: false", "leastconn 1s retries=3x6"),
-        (on, "CHECK, close_when_down: true", "leastconn 1s retries=3x6 open"),
-        (on, "CHECK, servers: [{name: a, address: a, port: 1, backup: true}]", "leastconn 1s retries=3x6 open"),
-        (on, "CHECK, servers: [{name: a, address: a, port: 1, maxconn: 5}]", "leastconn 1s retries=3x6 open"),
-        (on, "CHECK, raw: ['retry-on none', 'timeout connect 9s']", "leastconn eject=3 open"),
-        (on, "CHECK, raw: ['server a a:1']", "leastconn 1s retries=3x6"),
-        (on, "CHECK, raw: ['default-server observe layer4']", "leastconn 1s retries=3x6 open"),
-        ("resilient: true, timeouts: {connect: 9s}, raw: ['retries 1']", "", "roundrobin retries=rawx6"),
+        ("", "CHECK", ""),
+        ("", "CHECK, retries: {}", "retries=3x6"),
+        ("", "CHECK, eject_after: 4", "eject=4"),
+        ("", "CHECK, resilient: true", "1s retries=3x4 eject=3 open"),
+        (on, "CHECK", "1s retries=3x4 eject=3 open"),
+        (on, "CHECK, resilient: false", ""),
+        (on, "", "1s retries=3x4"),
+        (on, "CHECK, mode: tcp", ""),
+        ("", "CHECK, mode: tcp, resilient: true", "1s retries=3x1"),
+        (on, "CHECK, expected_up: 1", "1s retries=3x4"),
+        (on, "CHECK, balance: leastconn, timeouts: {connect: 2s}", "2s retries=3x4 eject=3 open"),
+        (on, "CHECK, balance: source", "1s open"),
+        (on, "CHECK, cookie: {name: S}", "1s eject=3 open"),
+        (on, "CHECK, raw: ['stick on src table t']", "1s eject=3 open"),
+        (on, "CHECK, cookie: {name: S}, retries: {}", "1s retries=3x6 eject=3 open"),
+        (on, "CHECK, retries: {count: 1, on: [reset, 503]}, eject_after: 5", "1s retries=1x2 eject=5 open"),
+        (on, "CHECK, retries: {count: 0}, eject_after: 0", "1s retries=0x1 open"),
+        (on, "CHECK, fail_open: false", "1s retries=3x4 eject=3"),
+        (on, "CHECK, close_when_down: true", "1s retries=3x4 open"),
+        (on, "CHECK, servers: [{name: a, address: a, port: 1, backup: true}]", "1s retries=3x4 open"),
+        (on, "CHECK, servers: [{name: a, address: a, port: 1, maxconn: 5}]", "1s retries=3x4 open"),
+        (on, "CHECK, raw: ['retry-on none', 'timeout connect 9s']", "eject=3 open"),
+        (on, "CHECK, raw: ['server a a:1']", "1s retries=3x4"),
+        (on, "CHECK, raw: ['default-server observe layer4']", "1s retries=3x4 open"),
+        ("resilient: true, timeouts: {connect: 9s}, raw: ['retries 1']", "", "retries=rawx4"),
     ];
     for (defaults, backend, expected) in cases {
         let text = spec_text(defaults, backend);
@@ -64,8 +69,7 @@ fn preset_yields_to_fields_and_raw_lines() {
 fn conflicting_settings_are_rejected() {
     #[rustfmt::skip]
     let cases = [
-        ("CHECK, eject_after: 3", "eject_after", "set `fail_open: true`"),
-        ("CHECK, resilient: true, expected_up: 1, eject_after: 3", "eject_after", "set `fail_open: true`"),
+        ("CHECK, eject_after: 3, raw: ['server a a:1']", "eject_after", "`server`"),
         ("CHECK, fail_open: true, eject_after: 3, close_when_down: true", "eject_after", "`close_when_down`"),
         ("fail_open: true", "fail_open", "requires a `health_check`"),
         ("close_when_down: true", "close_when_down", "requires a `health_check`"),
@@ -94,14 +98,11 @@ fn preset_is_rejected_with_a_template() {
 }
 
 #[test]
-fn ineffective_or_risky_settings_cause_a_warning() {
+fn ineffective_queue_limit_causes_a_warning() {
     let server = |fields: &str| format!("servers: [{{name: a, address: a, port: 1, {fields}}}]");
-    let ejection = "CHECK, fail_open: true, eject_after: 3";
     for (fields, server, expected) in [
         ("max_queue: 5", server(""), 1),
         ("max_queue: 5", server("maxconn: 5"), 0),
-        (ejection, server("backup: true"), 1),
-        (ejection, server(""), 0),
     ] {
         let text = spec_text("", &format!("{fields}, {server}"));
         assert_eq!(
@@ -122,10 +123,7 @@ fn parts_opt_in_within_limits() {
     let spec = spec_text("resilient: true", "")
         + "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\n\
            teams: [{name: shop, frontend: web, hosts: [shop.example.com], networks: [10.0.0.0/8]}]\n";
-    for (fields, expected) in [
-        ("", "roundrobin"),
-        ("resilient: true", "leastconn 1s retries=3x6 eject=3 open"),
-    ] {
+    for (fields, expected) in [("", ""), ("resilient: true", "1s retries=3x4 eject=3 open")] {
         let merged = load(&spec)
             .unwrap()
             .with_parts([Arc::new(part(fields).unwrap())]);

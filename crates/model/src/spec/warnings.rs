@@ -26,7 +26,7 @@ pub fn warnings(spec: &Spec) -> Vec<Diagnostic> {
     warnings.extend(raw_host_warnings(spec));
     warnings.extend(ci_rule_warnings(spec));
     warnings.extend(wildcard_warnings(spec));
-    warnings.extend(resilience_warnings(spec));
+    warnings.extend(queue_warnings(spec));
     warnings.extend(session_warnings(spec));
     warnings.extend(spec.frontends.iter().enumerate().flat_map(share_warnings));
     warnings.extend(avoidable_limit_warnings(spec));
@@ -253,15 +253,9 @@ fn backends_for_remainder(frontend: &Frontend, index: usize) -> Vec<&str> {
     }
 }
 
-fn resilience_warnings(spec: &Spec) -> Vec<Diagnostic> {
+fn queue_warnings(spec: &Spec) -> Vec<Diagnostic> {
     let mut warnings = Vec::new();
     for (index, backend) in spec.backends.iter().enumerate() {
-        let mut warn = |field: &str, message: &str| {
-            warnings.push(Diagnostic::new(
-                format!("backends[{index}].{field}"),
-                message,
-            ));
-        };
         let has_maxconn = || {
             let mut raw = spec.defaults.raw.iter().chain(&backend.raw);
             backend.discovered.maxconn.is_some()
@@ -273,12 +267,10 @@ fn resilience_warnings(spec: &Spec) -> Vec<Diagnostic> {
         };
         if backend.max_queue.is_some() && !has_maxconn() {
             let message = "requests never queue, because no server has a `maxconn`: set one, or remove `max_queue`";
-            warn("max_queue", message);
-        }
-        if backend.eject_after.is_some_and(|errors| errors > 0) && backend.has_explicit_backup() {
-            let message = "one client that provokes errors can eject the servers and move all clients to the backup: \
-                 remove `eject_after` unless the backup provides the full service";
-            warn("eject_after", message);
+            warnings.push(Diagnostic::new(
+                format!("backends[{index}].max_queue"),
+                message,
+            ));
         }
     }
     warnings

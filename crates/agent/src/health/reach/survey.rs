@@ -10,8 +10,6 @@ use std::net::SocketAddr;
 use hafleet_model::NodeId;
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
 
-use crate::health::masked::{EJECTION_COLUMNS, is_ejected};
-
 /// The column with a server's address, such as `192.0.2.1:80` or `unix`. It is empty while a host name is unresolved.
 const ADDRESS_COLUMN: &str = "addr";
 const BACKUP_COLUMN: &str = "bck";
@@ -21,7 +19,6 @@ pub(super) fn columns() -> impl Iterator<Item = &'static str> {
     ServerState::COLUMNS
         .into_iter()
         .chain([ADDRESS_COLUMN, BACKUP_COLUMN])
-        .chain(EJECTION_COLUMNS)
 }
 
 /// The result of one comparison of a node with its peers.
@@ -212,8 +209,6 @@ fn server_reach(server: Row<'_>) -> Option<Reach> {
     });
     match ServerState::from_row(server) {
         _ if is_local => None,
-        // Clients can provoke ejections, and would do so on whichever node took them over.
-        _ if is_ejected(server) => Some(Reach::Working),
         ServerState::Unchecked | ServerState::Unknown => None,
         ServerState::Up => Some(Reach::Working),
         ServerState::Untested => Some(Reach::Untested),
@@ -318,21 +313,14 @@ mod tests {
     }
 
     #[test]
-    fn ejection_does_not_make_a_node_worse() {
+    fn only_checks_make_a_node_worse() {
         let peer = statistics("a UP");
         let id = "lb2".parse().unwrap();
         for (cells, is_worse) in [
-            (
-                "DOWN,1,Detected 3 consecutive errors: Wrong http response",
-                false,
-            ),
-            (
-                "DOWN,1,Detected 3 consecutive errors: L4 unsuccessful connection",
-                true,
-            ),
-            ("DOWN,1,Connection refused", true),
+            ("UP (ejected),L7OK", false),
+            ("DOWN (fail-open),L7STS", true),
         ] {
-            let own = format!("# pxname,svname,type,status,hanafail,last_chk\na,s1,2,{cells}\n");
+            let own = format!("# pxname,svname,type,status,check_status\na,s1,2,{cells}\n");
             let own = Statistics::parse(&own).unwrap();
             let peers = [(&id, Survey::new(&peer, |_| true))];
             let finding = Survey::new(&own, |_| true).compare(&peers, true, |_| true);

@@ -3,7 +3,7 @@
 //! The *active process* is the HAProxy process that accepts new connections. An *old process* is one that a reload has
 //! replaced. It keeps serving its remaining clients.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -113,8 +113,7 @@ impl Inspector {
         let rows = RuntimeSocket::new(&current.socket)
             .raw_server_stat(backend_id, server_id)
             .await?;
-        let rows = render::without_empty_slots(rows, || self.config_text_or_empty());
-        Ok(Statistics::parse(&rows).ok())
+        Ok(Statistics::parse(&self.for_readers(rows)).ok())
     }
 
     /// Returns the active process's unparsed statistics, or `None` if HAProxy is not running.
@@ -132,8 +131,7 @@ impl Inspector {
         self.query_active(|socket| async move {
             let mut stats = RawStats::default();
             if mask != 0 {
-                let rows = socket.raw_stat(mask).await?;
-                stats.stat = render::without_empty_slots(rows, || self.config_text_or_empty());
+                stats.stat = self.for_readers(socket.raw_stat(mask).await?);
             }
             if with_info {
                 stats.info = socket.query(&Command::from_static("show info")).await?;
@@ -141,6 +139,13 @@ impl Inspector {
             Ok(stats)
         })
         .await
+    }
+
+    /// Removes the unused `server-template` slots from a statistics page, and replaces the states that ejection and
+    /// fail-open have set by the results of the health checks.
+    fn for_readers(&self, page: String) -> String {
+        let page = render::without_empty_slots(page, || self.config_text_or_empty());
+        self.shared.health_overrides.lock().correct(page)
     }
 
     /// Reads the configuration file. Callers need it to tell which servers are `server-template` slots.
@@ -201,19 +206,22 @@ impl Inspector {
         self.with_applied_backend(backend, RenderedBackend::last_resorts)?
     }
 
-    /// Returns whether `backend` uses servers that are down while none is up. Returns `false` for an unknown backend.
-    pub fn fails_open(&self, backend: &str) -> bool {
-        self.with_applied_backend(backend, |backend| backend.resilience.fail_open) == Some(true)
+    /// Returns whether a server of `backend` is ejected, or in use although it is down.
+    pub fn overrides_health(&self, backend: &str) -> bool {
+        self.shared.health_overrides.lock().has_backend(backend)
     }
 
-    /// Returns the backends whose retries or ejection can hide a server's failures from clients.
-    pub fn masking_backends(&self) -> BTreeSet<String> {
+    /// Returns the backends whose retries or ejection can hide a server's failures from clients, each with whether its
+    /// servers get comparable requests.
+    pub fn masking_backends(&self) -> BTreeMap<String, bool> {
         let applied = self.shared.last_applied.lock();
         let backends = applied.iter().flat_map(|(_, rendered)| rendered.backends());
         let masking = backends.filter(|backend| {
             backend.resilience.retries.is_some() || backend.resilience.eject_after.is_some()
         });
-        masking.map(|backend| backend.name.clone()).collect()
+        masking
+            .map(|backend| (backend.name.clone(), !backend.resilience.is_sticky))
+            .collect()
     }
 
     /// Returns whether clients would get errors if `backend` had no servers. Returns `false` for an unknown backend.

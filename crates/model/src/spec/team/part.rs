@@ -268,19 +268,19 @@ with_policy! {
         /// The active health check. If omitted, all servers count as up.
         #[serde(default)]
         pub health_check: Option<HealthCheck>,
-        /// Whether to apply the preset for retries, ejection, fail-open, `balance` and the connect timeout. Explicit fields
+        /// Whether to apply the preset for retries, ejection, fail-open and the connect timeout. Explicit fields
         /// win. The spec's `defaults.resilient` does not apply to parts.
         #[serde(default)]
         pub resilient: bool,
         /// Retries of failed requests on another server. `count` is at most 3, and `budget` at most 25.
         #[serde(default)]
         pub retries: Option<Retries>,
-        /// The number of consecutive failed requests that mark a server down, until it passes its health check again.
-        /// Requires `fail_open`. 0 disables ejection.
+        /// The least number of failed requests before a server that is clearly worse than its peers is ejected. 0 disables
+        /// ejection.
         #[serde(default)]
         pub eject_after: Option<u16>,
-        /// Whether to use the servers that are down while no server is up. Drained servers and servers in maintenance are
-        /// never used.
+        /// Whether to keep using servers that passed their health check recently while no server passes it. Drained servers
+        /// and servers in maintenance are never used.
         #[serde(default)]
         pub fail_open: Option<bool>,
         /// The number of queued requests at which further requests are rejected. Requests queue at a server's `maxconn`.

@@ -42,19 +42,22 @@ impl Validator<'_> {
             }
         }
         let raw = || RawLines::new(self.spec, backend);
-        if fails_open && let Some(keyword) = raw().fail_open_conflict() {
+        if (fails_open || ejects)
+            && let Some(keyword) = raw().server_conflict()
+        {
+            let field = if fails_open {
+                "fail_open"
+            } else {
+                "eject_after"
+            };
             let message = format!(
-                "a `raw` line uses `{keyword}`, so fail-open could select a server that is out of service: \
-                 remove that line, or `fail_open`"
+                "a `raw` line uses `{keyword}`, so the agent cannot know which servers are in service: remove that \
+                 line, or `{field}`"
             );
-            self.error(format!("{path}.fail_open"), message);
+            self.error(format!("{path}.{field}"), message);
         } else if ejects && (backend.close_when_down || raw().closes_sessions()) {
             let message = "ejection would abort the server's other requests, because `close_when_down` or a `raw` \
                  `on-marked-down` closes them: remove one of the two settings";
-            self.error(format!("{path}.eject_after"), message);
-        } else if ejects && !self.spec.resilience(backend).fail_open {
-            let message = "without fail-open, one client that provokes errors could eject every server: set \
-                 `fail_open: true`, or remove `eject_after`";
             self.error(format!("{path}.eject_after"), message);
         }
     }
