@@ -25,6 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// This lets requests that arrived at the last moment complete.
 const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
+/// How long an updated server takes requests before the roll continues. The agents need this time to eject a server that
+/// passes its health checks but fails requests, and they never eject the last server.
+const PROBATION: Duration = Duration::from_secs(3);
+
 /// A server whose command failed, or that has not reached the state that the roll is waiting for.
 pub(super) struct ServerFailure {
     server: String,
@@ -212,6 +216,14 @@ impl Roll<'_> {
                 failure,
             )));
         }
+        // With little traffic, an ejection may come after the probation.
+        let updated = self.journal.record.done.iter();
+        let ejected = Vec::from_iter(updated.filter_map(|server| ejection(&snapshot, server)));
+        if !ejected.is_empty() {
+            return Ok(QuiesceOutcome::RestoreAndStop(StopReason::ServersFailed(
+                ejected,
+            )));
+        }
         for server in batch {
             let sessions = snapshot.sessions(server);
             self.events.emit(&Event::Drained { server, sessions })?;
@@ -339,8 +351,8 @@ impl Roll<'_> {
         Ok(partition_by_outcome(servers, outcome, failed))
     }
 
-    /// Sets `servers` to ready, and waits until every load balancer reports them up. Servers that do not come up are
-    /// drained again.
+    /// Sets `servers` to ready, and waits until every load balancer reports them up. Servers that do not come up, or
+    /// that are ejected during their probation, are drained again.
     async fn return_to_service(
         &mut self,
         servers: &[String],
@@ -364,10 +376,16 @@ impl Roll<'_> {
             )
             .await;
         let mut not_up = Vec::new();
-        let snapshot = self.fleet.snapshot().await?;
+        let mut snapshot = self.fleet.snapshot().await?;
+        if snapshot.has_traffic() {
+            tokio::time::sleep(PROBATION).await;
+            snapshot = self.fleet.snapshot().await?;
+        }
         for server in partition_by_outcome(servers, outcome, &mut not_up) {
-            // `complete_replaced` handles servers that no longer exist.
-            if snapshot.contains(&server) {
+            if let Some(failure) = ejection(&snapshot, &server) {
+                not_up.push(failure);
+            } else if snapshot.contains(&server) {
+                // `complete_replaced` handles servers that no longer exist.
                 self.mark_done(&server)?;
                 self.events.emit(&Event::Up { server: &server })?;
             }
@@ -550,6 +568,12 @@ fn reason_not_up(snapshot: &BackendSnapshot, server: &str) -> Option<String> {
         "" => "not up on any load balancer".to_owned(),
         up => format!("up only on {up}"),
     })
+}
+
+fn ejection(snapshot: &BackendSnapshot, server: &str) -> Option<ServerFailure> {
+    let nodes = snapshot.ejected_on(server).join(", ");
+    let reason = format!("fails requests since its update, and is ejected on {nodes}");
+    (!nodes.is_empty()).then(|| ServerFailure::new(server, reason))
 }
 
 fn fail_all(servers: &[String], reason: &str) -> Vec<ServerFailure> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hafleet_query::Expression;
+use hafleet_query::statistics::EJECTED;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -32,6 +33,12 @@ struct ObservedServer {
     sessions: u64,
     /// Whether recent health checks have failed.
     is_failing: bool,
+    /// Whether the server passes its health checks, but fails requests.
+    #[serde(default)]
+    is_ejected: bool,
+    /// Whether the server has received requests in the last second.
+    #[serde(default)]
+    has_traffic: bool,
     address: String,
 }
 
@@ -54,7 +61,7 @@ impl ObservedServer {
     /// Returns whether HAProxy balances new traffic to the server. This includes a server that has failed some health
     /// checks but is not down yet (`going_down`), and a server without health checks (`unchecked`).
     fn is_in_rotation(&self) -> bool {
-        matches!(self.state.as_str(), "up" | "going_down" | "unchecked")
+        matches!(self.state.as_str(), "up" | "going_down" | "unchecked") && !self.is_ejected
     }
 
     /// Like [`Self::is_in_rotation`], but false for a server that is going down.
@@ -73,7 +80,8 @@ pub(super) fn snapshot_query(backend: &str) -> Result<Expression, Failure> {
     let text = format!(
         "lbs.map(lb, {{'id': lb.id, 'servers': lb.servers.filter(s, s.backend == {name}).map(s, \
          {{'name': s.name, 'is_backup': s.backup, 'state': s.state, 'sessions': s.scur + s.qcur, \
-         'is_failing': {is_failing}, 'address': has(s.addr) ? s.addr : ''}})}})"
+         'is_failing': {is_failing}, 'is_ejected': s.status == '{EJECTED}', 'has_traffic': has(s.rate) && s.rate > 0, \
+         'address': has(s.addr) ? s.addr : ''}})}})"
     );
     Expression::compile(&text).map_err(Failure::invalid)
 }
@@ -192,6 +200,18 @@ impl BackendSnapshot {
             .observations(server)
             .filter(|(_, observed)| observed.is_failing);
         failing.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    pub(super) fn ejected_on(&self, server: &str) -> Vec<&str> {
+        let ejected = self
+            .observations(server)
+            .filter(|(_, observed)| observed.is_ejected);
+        ejected.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    pub(super) fn has_traffic(&self) -> bool {
+        let mut observations = self.servers.values().flat_map(BTreeMap::values);
+        observations.any(|observed| observed.has_traffic)
     }
 
     pub(super) fn up_on(&self, server: &str) -> Vec<&str> {
