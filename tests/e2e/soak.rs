@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hafleet_tests::soak::{
     Action, Command, DependencyFault, Event, Feature, Malfunction, NodeFault, Plan, ServerState,
-    Source, Target, run_episode,
+    Source, Target, TrafficFault, run_episode,
 };
 
 /// No exception covers these events, so no request may fail, and the result does not depend on time limits.
@@ -176,4 +176,34 @@ fn node_that_had_no_agent_reports_the_failures_that_it_missed() {
         let report = run_episode(&plan, None);
         assert!(report.violations.is_empty(), "{report}");
     }
+}
+
+/// Runs `fault` against a resilient backend, and requires that no guarantee is violated.
+fn assert_survives(fault: TrafficFault, feature: Feature) {
+    let plan = Plan {
+        nodes: 3,
+        features: [Feature::Resilient, feature].into(),
+        sources: vec![Source::File],
+        target: Target::Serving,
+        events: vec![Event {
+            action: Action::Traffic(fault),
+            start: Duration::ZERO,
+            length: Duration::from_secs(35),
+        }],
+    };
+    let report = run_episode(&plan, None);
+    println!("{report}");
+    assert!(report.violations.is_empty(), "{report}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn traffic_spike_is_shed_by_a_resilient_backend() {
+    assert_survives(TrafficFault::Spike, Feature::Vip);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn traffic_to_a_broken_page_ends_no_session() {
+    assert_survives(TrafficFault::BrokenPage, Feature::RoutePolicy);
 }

@@ -20,6 +20,7 @@ pub(super) enum Exception {
     ClockSteps,
     ServerStops,
     ServerMisbehaves,
+    Overload,
     HarmfulChange,
     UnresolvedHostName,
     UnlistedServersFailChecks,
@@ -57,6 +58,7 @@ impl Exception {
                 5,
                 Since::End,
             ),
+            Self::Overload => ("A spike overloads all servers of a backend", 30, Since::End),
             Self::HarmfulChange => (
                 "A change that breaks a service is applied, until it is rolled back",
                 10,
@@ -81,6 +83,7 @@ impl Exception {
         match self {
             Self::NodeStops | Self::AddressMoves => !reason.starts_with("status"),
             Self::ServerMisbehaves => ["status 500", "timeout"].contains(&reason),
+            Self::Overload => ["status 503", "timeout"].contains(&reason),
             _ => true,
         }
     }

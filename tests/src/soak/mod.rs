@@ -7,9 +7,9 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `plan` | Draws the features and events of an episode |
-//! | `world`, `specs`, `sources`, `servers` | Start the fleet and everything that it depends on |
+//! | `world`, `specs`, `sources`, `servers`, `queue` | Start the fleet and everything that it depends on |
 //! | `clients`, `connection`, `entry` | Send requests through the VIP or the DNS name |
-//! | `commands`, `node_faults`, `dependency_faults` | Run the three kinds of events |
+//! | `commands`, `node_faults`, `dependency_faults`, `traffic_faults` | Run the four kinds of events |
 //! | `routines` | Run during the whole episode: autoscaling, pipelines, feeds and observers |
 //! | `record`, `exceptions`, `check`, `timeline` | Record what happened, judge it, and print it |
 
@@ -22,12 +22,14 @@ mod entry;
 mod exceptions;
 mod node_faults;
 mod plan;
+mod queue;
 mod record;
 mod routines;
 mod servers;
 mod sources;
 mod specs;
 mod timeline;
+mod traffic_faults;
 mod world;
 
 use std::any::Any;
@@ -46,6 +48,7 @@ pub use plan::{Action, Event, Feature, Plan};
 pub use servers::ServerState;
 pub use sources::Source;
 pub use specs::Mistake;
+pub use traffic_faults::TrafficFault;
 
 use crate::deadline::sleep;
 use record::SpanKind;
@@ -132,17 +135,21 @@ fn run_events(world: &World) -> Vec<Violation> {
                 Action::Command(command) => command.run(world, event.length),
                 Action::Node(fault) => fault.run(world, target, event.length),
                 Action::Dependency(fault) => fault.run(world, event.length),
+                Action::Traffic(fault) => return fault.run(world, event.length),
             }
+            None
         };
         let events = world.plan.events.iter();
         let threads: Vec<_> = events
             .map(|event| (event, scope.spawn(move || run(event))))
             .collect();
-        let panics = threads.into_iter().filter_map(|(event, thread)| {
-            let panic = thread.join().err()?;
-            Some(format!("{:?}: {}", event.action, first_line(&*panic)))
+        let violations = threads.into_iter().filter_map(|(event, thread)| {
+            thread.join().unwrap_or_else(|panic| {
+                let description = format!("{:?}: {}", event.action, first_line(&*panic));
+                Some(Violation::recovery(description))
+            })
         });
-        panics.map(Violation::recovery).collect()
+        violations.collect()
     })
 }
 

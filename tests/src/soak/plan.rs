@@ -12,6 +12,7 @@ use super::commands::Command;
 use super::dependency_faults::{DependencyFault, Malfunction};
 use super::node_faults::{NodeFault, Target};
 use super::sources::Source;
+use super::traffic_faults::TrafficFault;
 use crate::fleet::RouteLoss;
 
 /// An optional part of a fleet or of its routine operation.
@@ -83,6 +84,9 @@ const LATE_FEATURES: [(Feature, f64); 7] = [
     (Feature::H2cOffers, 0.4),
 ];
 
+/// The probability of a traffic fault in an episode that has none of the [`FAILOVER_PAIRS`].
+const TRAFFIC_FAULT_PROBABILITY: f64 = 0.3;
+
 const DRAIN: Action = Action::Command(Command::Drain);
 const CRASH: Action = Action::Node(NodeFault::KilledHaproxy);
 
@@ -104,6 +108,7 @@ pub enum Action {
     Command(Command),
     Node(NodeFault),
     Dependency(DependencyFault),
+    Traffic(TrafficFault),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,10 +152,15 @@ impl Plan {
                 plan.features
                     .extend(independent.filter(|_| rng.random_bool(0.4)));
                 // New choices go last, so that a seed keeps its other events.
-                if rng.random_bool(0.4) && !plan.node_faults().any(NodeFault::cuts_power) {
+                let gets_pair =
+                    rng.random_bool(0.4) && !plan.node_faults().any(NodeFault::cuts_power);
+                if gets_pair {
                     plan.add_failover_pair(rng);
                 }
                 plan.features.extend(draw_features(rng, &LATE_FEATURES));
+                if !gets_pair && rng.random_bool(TRAFFIC_FAULT_PROBABILITY) {
+                    plan.add_traffic_fault(rng);
+                }
                 return plan;
             }
         }
@@ -191,6 +201,26 @@ impl Plan {
             .collect();
         if let Ok((_, plan)) = feasible.choose_weighted(rng, |(weight, _)| *weight) {
             self.clone_from(plan);
+        }
+    }
+
+    /// Adds a spike or a broken page, in place of the events that cannot overlap with it. Changes nothing if no other
+    /// event would remain, or if the plan is full.
+    fn add_traffic_fault(&mut self, rng: &mut StdRng) {
+        let mut events = self.events.clone();
+        events.retain(|event| TrafficFault::can_overlap(event.action));
+        if (1..5).contains(&events.len()) {
+            let fault = choose(
+                rng,
+                &[(1, TrafficFault::Spike), (1, TrafficFault::BrokenPage)],
+            );
+            events.push(Event {
+                action: Action::Traffic(fault),
+                start: Duration::from_millis(rng.random_range(0..10_000)),
+                length: Duration::from_secs(rng.random_range(25..=45)),
+            });
+            events.sort_by_key(|event| event.start);
+            self.events = events;
         }
     }
 
@@ -320,6 +350,7 @@ impl Plan {
             Action::Node(fault) => fault.blocks_writes(),
             Action::Command(command) => command != Command::Restore,
             Action::Dependency(fault) => fault != DependencyFault::DnsProviderDown,
+            Action::Traffic(fault) => fault != TrafficFault::Spike,
         };
         self.node_faults().next().is_some() && self.events.iter().all(is_allowed)
     }
@@ -332,9 +363,15 @@ impl Plan {
                 malfunction == Malfunction::Wrong
             }
             Action::Dependency(fault) => matches!(fault, DependencyFault::Server(_)),
-            Action::Command(_) => false,
+            Action::Command(_) | Action::Traffic(_) => false,
         };
         self.has(Feature::Resilient) && !self.events.iter().any(needs_checks)
+    }
+
+    /// Returns whether the first service has cookie sessions.
+    pub(super) fn has_sessions(&self) -> bool {
+        let mut events = self.events.iter();
+        events.any(|event| event.action == Action::Traffic(TrafficFault::BrokenPage))
     }
 
     pub(super) fn skews_clock(&self) -> bool {
@@ -361,7 +398,7 @@ impl Action {
             Self::Command(command) => command.needed_feature(),
             Self::Node(fault) => fault.needs_writes().then_some(Feature::Pipeline),
             Self::Dependency(DependencyFault::Ca(_)) => Some(Feature::Acme),
-            Self::Dependency(_) => None,
+            Self::Dependency(_) | Self::Traffic(_) => None,
         }
     }
 }
@@ -414,6 +451,18 @@ mod tests {
                 .map(|event| event.start + event.length)
                 .min();
             assert!(last_start < first_end, "{plan}");
+        }
+    }
+
+    #[test]
+    fn each_traffic_fault_occurs_regularly() {
+        let events = Vec::from_iter((0..1_000).flat_map(|seed| Plan::from_seed(seed, 3).events));
+        for fault in [TrafficFault::Spike, TrafficFault::BrokenPage] {
+            let count = events
+                .iter()
+                .filter(|event| event.action == Action::Traffic(fault))
+                .count();
+            assert!(count >= 50, "{fault:?}: {count}");
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -19,10 +19,11 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::connection::websocket;
 use super::lock;
+use super::queue::Queue;
 
 pub(super) const SERVER_NETWORK: &str = "10.88.0.0/16";
 pub(super) const SERVER_PORT: u16 = 9000;
@@ -32,6 +33,10 @@ pub(super) const PRIVATE_HEALTH_PATH: &str = "/private/healthz";
 pub(super) const CHECK_HEADER: &str = "x-check";
 /// A request for this path restarts the server, which closes its connections.
 pub(super) const RESTART_PATH: &str = "/restart";
+/// Every server responds to this path with status 500.
+pub(super) const BROKEN_PATH: &str = "/broken";
+/// A request for this path occupies the server for the milliseconds in its query. Other requests take no time.
+pub(super) const EXPENSIVE_PATH: &str = "/expensive";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerState {
@@ -56,6 +61,7 @@ pub(super) type PostDeliveries = Arc<Mutex<BTreeMap<String, u32>>>;
 pub(super) struct Server {
     pub(super) address: Ipv4Addr,
     pub(super) state: watch::Sender<ServerState>,
+    pub(super) queue: Arc<Mutex<Queue>>,
     task: AbortHandle,
 }
 
@@ -64,6 +70,7 @@ struct Application {
     /// `SERVICE ADDRESS`
     name: Bytes,
     posts: PostDeliveries,
+    queue: Arc<Mutex<Queue>>,
     state: watch::Sender<ServerState>,
 }
 
@@ -75,15 +82,18 @@ impl Server {
         posts: PostDeliveries,
     ) -> Self {
         let state = watch::Sender::new(ServerState::Healthy);
+        let queue = Arc::default();
         let application = Application {
             name: format!("{service} {address}").into(),
             posts,
+            queue: Arc::clone(&queue),
             state: state.clone(),
         };
         let task = runtime.spawn(application.listen(address)).abort_handle();
         Self {
             address,
             state,
+            queue,
             task,
         }
     }
@@ -134,6 +144,7 @@ impl Application {
                 .entry(request.uri().to_string())
                 .or_default() += 1;
         }
+        self.wait_in_queue(request.uri()).await;
         let state = *self.state.borrow();
         let response = Response::builder();
         let response = match (request.uri().path(), state) {
@@ -150,7 +161,9 @@ impl Application {
                 response
             }
             (_, ServerState::Hanging) => pending().await,
-            (_, ServerState::Failing) => response.status(StatusCode::INTERNAL_SERVER_ERROR),
+            (BROKEN_PATH, _) | (_, ServerState::Failing) => {
+                response.status(StatusCode::INTERNAL_SERVER_ERROR)
+            }
             _ if request.headers().contains_key(header::UPGRADE) => {
                 tokio::spawn(
                     self.clone()
@@ -167,6 +180,15 @@ impl Application {
         Ok(response
             .body(Full::new(self.name))
             .expect("response should be valid"))
+    }
+
+    async fn wait_in_queue(&self, uri: &Uri) {
+        let query = uri.query().filter(|_| uri.path() == EXPENSIVE_PATH);
+        let work = query.and_then(|millis| millis.parse().ok()).unwrap_or(0);
+        let delay = lock(&self.queue).push(Instant::now(), Duration::from_millis(work));
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
     }
 
     /// Replies to each message with the server's name.

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use super::entry::{DNS_TTL, VIP};
 use super::lock;
 use super::plan::{Feature, Plan};
+use super::queue::CHECK_TIMEOUT;
 use super::servers::{CHECK_HEADER, HEALTH_PATH, PRIVATE_HEALTH_PATH, SERVER_NETWORK};
 use super::sources::TEAM;
 use crate::acme::MockCa;
@@ -29,6 +30,8 @@ pub(super) const SCRAPER_PATH: &str = "/scraper";
 pub(super) const TEAM_PATH: &str = "/private";
 /// The origin that the routes' CORS policy allows.
 pub(super) const ALLOWED_ORIGIN: &str = "https://pages.example.com";
+/// The cookie of the first service's sessions, in episodes that have them.
+pub(super) const SESSION_COOKIE: &str = "SERVER";
 pub(super) const DENY_LIST: &str = "denied.txt";
 pub(super) const LISTED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 1);
 pub(super) const BLOCKED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 255, 2);
@@ -132,11 +135,11 @@ impl Specs {
                 _ => ((*service).to_owned(), Variant::default()),
             };
             routes += &format!("      - {}\n", self.route(service, &name));
-            backends += &self.backend(
-                &name,
-                &fields[usize::from(variant.uses_twin_source)],
-                variant.mistake,
-            );
+            let mut fields = fields[usize::from(variant.uses_twin_source)].clone();
+            if index == 0 && self.plan.has_sessions() {
+                fields += &format!(", cookie: {{name: {SESSION_COOKIE}}}");
+            }
+            backends += &self.backend(&name, &fields, variant.mistake);
         }
         let (directory, ca_pem) = &self.ca;
         let names = variant.certificate_names();
@@ -260,7 +263,7 @@ backends:
             false => format!("path: {HEALTH_PATH}"),
         };
         format!(
-            "  - {{name: {name}, health_check: {{type: http, {request}, interval: 1s, fall: 2{check}}}, timeouts: {{check: 2s}}, {fields}{raw}}}\n"
+            "  - {{name: {name}, health_check: {{type: http, {request}, interval: 1s, fall: 2{check}}}, timeouts: {{check: {CHECK_TIMEOUT:?}}}, {fields}{raw}}}\n"
         )
     }
 }
