@@ -135,7 +135,7 @@ pub(super) fn judge(record: &Record, request: &Request) -> Verdict {
         };
         if is_in_scope
             && (exception.can_cause(reason) || meets_old_servers(span, request, reason))
-            && !(record.is_resilient && exception.is_retried(request.client, reason))
+            && !(record.is_resilient && exception.is_retried(reason))
             && request.sent <= deadline(record, request, span, exception)
         {
             return Verdict::Excused(exception);
@@ -171,8 +171,16 @@ fn misbehaving_service(span: &Span) -> Option<&'static str> {
     }
 }
 
-/// Checks that a misbehaving server fails few requests of a resilient backend.
+/// Checks that a misbehaving server fails few requests of a resilient backend while the agents run.
 fn excessive_failures(record: &Record) -> Option<String> {
+    /// The time that an agent needs to start and to eject the server.
+    const EJECTION_TIME: Duration = Duration::from_secs(10);
+    let lacks_agent = |request: &Request| {
+        let mut outages = record.spans_of(SpanKind::AgentStopped);
+        outages.any(|span| {
+            (span.start..span.end.saturating_add(EJECTION_TIME)).contains(&request.sent)
+        })
+    };
     let mut spans = record.spans.iter().filter(|_| record.is_resilient);
     spans.find_map(|span| {
         let service = misbehaving_service(span)?;
@@ -182,7 +190,8 @@ fn excessive_failures(record: &Record) -> Option<String> {
                 && (span.start..span.end).contains(&request.sent)
         });
         let failures = requests.clone().filter(|request| {
-            judge(record, request) == Verdict::Excused(Exception::ServerMisbehaves)
+            !lacks_agent(request)
+                && judge(record, request) == Verdict::Excused(Exception::ServerMisbehaves)
         });
         let (failed, sent) = (failures.count(), requests.count());
         (failed * 100 > sent * RESILIENT_FAILURE_PERCENT).then(|| {
@@ -476,17 +485,15 @@ mod tests {
     }
 
     #[test]
-    fn resilient_backend_excuses_only_what_cannot_be_retried() {
-        for exception in [Exception::ServerMisbehaves, Exception::ServerStops] {
-            let excuse = SpanKind::Excuse(exception, Scope::Service("shop"));
-            let mut record = record(0..0, &[(excuse, 10..50)]);
-            record.requests[10].outcome = Outcome::Failed("status 500".to_owned());
-            assert_eq!(violated(&record), []);
-            record.is_resilient = true;
-            assert_eq!(violated(&record), [Recovery]);
-            record.requests[10].client = Client::Post;
-            assert_eq!(violated(&record), []);
-        }
+    fn resilient_backend_excuses_only_what_is_not_retried() {
+        let excuse = SpanKind::Excuse(Exception::ServerStops, Scope::Service("shop"));
+        let mut record = record(10..11, &[(excuse, 10..50)]);
+        record.requests[10].client = Client::Post;
+        assert_eq!(violated(&record), []);
+        record.is_resilient = true;
+        assert_eq!(violated(&record), [Recovery]);
+        record.requests[10].outcome = Outcome::Failed("status 502".to_owned());
+        assert_eq!(violated(&record), []);
     }
 
     #[test]
@@ -502,6 +509,9 @@ mod tests {
         };
         assert_eq!(with_timeouts(4, &[(hang, 10..50)]), []);
         assert_eq!(with_timeouts(5, &[(hang, 10..50)]), [Recovery]);
+        let without_agent = [(hang, 10..50), (SpanKind::AgentStopped, 0..15)];
+        assert_eq!(with_timeouts(19, &without_agent), []);
+        assert_eq!(with_timeouts(20, &without_agent), [Recovery]);
         assert_eq!(
             with_timeouts(15, &[(hang, 10..50), (NODE_STALLS, 10..50)]),
             []

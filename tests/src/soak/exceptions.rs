@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::clients::Client;
-
 /// The time limit after an *obstacle*, a second fault that stops the agents from reacting to the first. It replaces the
 /// limit of any exception that the obstacle overlaps.
 pub(super) const LIMIT_AFTER_OBSTACLE: Duration = Duration::from_secs(30);
@@ -88,13 +86,10 @@ impl Exception {
         }
     }
 
-    /// Returns whether `resilient: true` must prevent this failure, by retrying the request on another server.
-    pub(super) fn is_retried(self, client: Client, reason: &str) -> bool {
-        match (self, client) {
-            (_, Client::Post) | (Self::ServerStops, Client::WebSocket) => false,
-            (Self::ServerStops | Self::ServerMisbehaves, _) => reason != "timeout",
-            _ => false,
-        }
+    /// Returns whether `resilient: true` must prevent this failure. It retries a refused connection, whatever the
+    /// method is, but no reset, timeout or status 500.
+    pub(super) fn is_retried(self, reason: &str) -> bool {
+        self == Self::ServerStops && reason == "status 503"
     }
 }
 

@@ -308,7 +308,7 @@ impl NodeFault {
     }
 
     /// Returns whether a node that serves clients may be left without a working agent.
-    fn stops_agent(self) -> bool {
+    pub(super) fn stops_agent(self) -> bool {
         match self {
             Self::ClockSkew { seconds, restarts } => restarts || seconds.abs() > DAY_SECS,
             Self::CorruptStore(_) | Self::ReadOnlyDisk | Self::SitePowerLoss { .. } => true,
@@ -367,6 +367,7 @@ impl NodeFault {
             );
         }
         kinds.extend(self.is_obstacle().then_some(SpanKind::Obstacle));
+        kinds.extend(self.stops_agent().then_some(SpanKind::AgentStopped));
         kinds.extend(self.cuts_links().then_some(SpanKind::Partition));
         // A node that cannot store its own discovery results depends on those of its peers.
         let is_cut_off = self.blocks_writes() && world.plan.node_faults().any(Self::cuts_links);

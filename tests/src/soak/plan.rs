@@ -9,8 +9,9 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::commands::Command;
-use super::dependency_faults::{DependencyFault, Malfunction};
+use super::dependency_faults::DependencyFault;
 use super::node_faults::{NodeFault, Target};
+use super::servers::ServerState;
 use super::sources::Source;
 use super::traffic_faults::TrafficFault;
 use crate::fleet::RouteLoss;
@@ -355,15 +356,18 @@ impl Plan {
         self.node_faults().next().is_some() && self.events.iter().all(is_allowed)
     }
 
-    /// Returns whether fail-open must serve all clients while every health check fails. It cannot avoid a dead server.
+    /// Returns whether fail-open must serve all clients while every health check fails. It needs the agent, cannot
+    /// recognise a dead server, and uses no server that its source omits.
     pub(super) fn survives_wrong_health_check(&self) -> bool {
         let needs_checks = |event: &Event| match event.action {
-            Action::Node(fault) => fault.exception().is_some(),
+            Action::Node(fault) => fault.exception().is_some() || fault.stops_agent(),
             Action::Dependency(DependencyFault::Source { malfunction, .. }) => {
-                malfunction == Malfunction::Wrong
+                !malfunction.is_unreachable()
             }
-            Action::Dependency(fault) => matches!(fault, DependencyFault::Server(_)),
-            Action::Command(_) | Action::Traffic(_) => false,
+            Action::Dependency(DependencyFault::Server(state)) => {
+                matches!(state, ServerState::Crashed | ServerState::Frozen)
+            }
+            Action::Command(_) | Action::Dependency(_) | Action::Traffic(_) => false,
         };
         self.has(Feature::Resilient) && !self.events.iter().any(needs_checks)
     }

@@ -28,6 +28,8 @@ pub(super) enum SpanKind {
     Excuse(Exception, Scope),
     /// The agents cannot react to a fault, or no node can serve.
     Obstacle,
+    /// A node has no working agent, so nothing ejects its servers.
+    AgentStopped,
     /// The moment at which a killed or suspended agent runs again, and the time that it may need to detect failures.
     AgentReturns(Duration),
     /// Links between nodes are cut, so some nodes may have to elect a leader without a quorum.
