@@ -33,14 +33,10 @@ frontends:
 
 backends:
   - name: old
-    servers:
-      - {name: old1, address: 10.0.4.11, port: 8080}
+    servers: [10.0.4.11:8080]
   - name: read
     health_check: {type: http, path: /ready, expect_status: "200"}
-    servers:
-      - {name: read1, address: 10.0.4.21, port: 8080}
-      - {name: read2, address: 10.0.4.22, port: 8080}
+    servers: [10.0.4.21:8080, 10.0.4.22:8080]
   - name: write
     health_check: {type: http, path: /ready, expect_status: "200"}
-    servers:
-      - {name: write1, address: 10.0.4.31, port: 8080}
+    servers: [10.0.4.31:8080]

@@ -13,12 +13,8 @@ defaults:
 
 frontends:
   - name: web
-    binds:
-      - {port: 80}
-      - {port: 443, tls: {certificates: [www.example.com]}}
-    forwarded: true
-    redirects:
-      - {scheme: https, code: 301}
+    # Ports 80 and 443 with the certificate above, a redirect to HTTPS, and forwarded headers.
+    https: auto
     strict_paths: true
     default_backend: app
 

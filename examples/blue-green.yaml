@@ -26,10 +26,7 @@ frontends:
 backends:
   - name: blue
     health_check: {type: http, path: /healthz}
-    servers:
-      - {name: blue1, address: 10.0.7.11, port: 8080}
-      - {name: blue2, address: 10.0.7.12, port: 8080}
+    servers: [10.0.7.11:8080, 10.0.7.12:8080]
   - name: green
     health_check: {type: http, path: /healthz}
-    servers:
-      - {name: green1, address: 10.0.7.21, port: 8080}
+    servers: [10.0.7.21:8080]

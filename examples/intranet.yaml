@@ -36,8 +36,6 @@ frontends:
 
 backends:
   - name: wiki
-    servers:
-      - {name: wiki1, address: 10.0.8.11, port: 8080}
+    servers: [10.0.8.11:8080]
   - name: tools
-    servers:
-      - {name: tools1, address: 10.0.8.21, port: 8080}
+    servers: [10.0.8.21:8080]

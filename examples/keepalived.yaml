@@ -23,6 +23,4 @@ frontends:
 backends:
   - name: site
     health_check: {type: http, path: /healthz}
-    servers:
-      - {name: site1, address: 10.0.1.11, port: 8080}
-      - {name: site2, address: 10.0.1.12, port: 8080}
+    servers: [10.0.1.11:8080, 10.0.1.12:8080]

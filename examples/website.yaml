@@ -11,29 +11,23 @@ defaults:
 
 frontends:
   - name: web
-    binds:
-      - {port: 80}
-      # Upload the certificate with `hafleet certificate put www.example.com.pem cert.pem key.pem`.
-      - {port: 443, tls: {certificates: [www.example.com.pem]}}
+    # Ports 80 and 443, a Let's Encrypt certificate for each host, and a redirect to HTTPS.
     # The application reads the client IP from X-Forwarded-For, and the scheme from X-Forwarded-Proto.
-    forwarded: true
+    https: auto
     log: {target: /dev/log}
     redirects:
-      # Let's Encrypt fetches HTTP-01 challenges from this path over plain HTTP.
-      - {scheme: https, code: 301, except_paths: [/.well-known/acme-challenge]}
       - {host: example.com, www: add, code: 301}
     # Browsers cache HSTS and use only HTTPS for this period, so start with a few days.
     hsts: {days: 7}
     compression: true
     strict_paths: true
-    default_backend: site
+    routes:
+      - {host: www.example.com, backend: site}
 
 backends:
   - name: site
     health_check: {type: http, path: /healthz}
-    servers:
-      - {name: site1, address: 10.0.1.11, port: 8080}
-      - {name: site2, address: 10.0.1.12, port: 8080}
+    servers: [10.0.1.11:8080, 10.0.1.12:8080]
     error_pages:
       503: |
         <!doctype html><title>Back soon</title>

@@ -11,17 +11,13 @@ defaults:
 
 frontends:
   - name: web
-    binds:
-      - {port: 80}
-      # The first certificate is the default for clients that send no SNI name.
-      - {port: 443, tls: {certificates: [blog.example.com.pem, news.example.org.pem]}}
+    # Ports 80 and 443, a Let's Encrypt certificate for each host, a redirect to HTTPS, and forwarded headers.
     # WordPress must detect HTTPS, or it enters a redirect loop. Add to wp-config.php:
     #   if (($_SERVER['HTTP_X_FORWARDED_PROTO'] ?? '') === 'https') $_SERVER['HTTPS'] = 'on';
-    forwarded: true
+    https: auto
     log: {target: /dev/log}
     redirects:
-      - {scheme: https, code: 301}
-      - {www: remove, code: 301}
+      - {host: www.news.example.org, www: remove, code: 301}
     access:
       # XML-RPC is a legacy interface and a common attack target.
       - {path_prefix: /xmlrpc.php, allow: [192.0.2.0/24]}
@@ -37,9 +33,7 @@ backends:
   - name: blog
     # Send the site's Host header, or WordPress responds to the check with a redirect.
     health_check: {type: http, path: /wp-login.php, host: blog.example.com}
-    servers:
-      - {name: blog1, address: 10.0.3.11, port: 8080}
+    servers: [10.0.3.11:8080]
   - name: news
     health_check: {type: http, path: /wp-login.php, host: news.example.org}
-    servers:
-      - {name: news1, address: 10.0.3.21, port: 8080}
+    servers: [10.0.3.21:8080]

@@ -170,11 +170,8 @@ const FROM_CDN_FORWARDED_FOR: &str = "--interface 198.51.100.7 -H X-Forwarded-Fo
 fn test_requests(name: &str) -> Vec<(String, &'static str)> {
     let cases: &[(&str, &str)] = match name {
         "website" => &[
-            ("http://www.example.com/a", "301 https://www.example.com/a"),
-            (
-                "http://www.example.com/.well-known/acme-challenge/t",
-                "200 site",
-            ),
+            ("http://www.example.com/a", "308 https://www.example.com/a"),
+            ("https://other.example.com/a", "404"),
             ("https://example.com/a", "301 https://www.example.com/a"),
             ("https://www.example.com/a", "/a 127.0.0.1 https"),
         ],
@@ -189,7 +186,7 @@ fn test_requests(name: &str) -> Vec<(String, &'static str)> {
         "wordpress" => &[
             (
                 "http://blog.example.com/a",
-                "301 https://blog.example.com/a",
+                "308 https://blog.example.com/a",
             ),
             (
                 "https://www.news.example.org/a",
@@ -197,15 +194,21 @@ fn test_requests(name: &str) -> Vec<(String, &'static str)> {
             ),
             (
                 "https://blog.example.com/a",
-                "200 blog1/1.1 /a 127.0.0.1 https",
+                "200 10.0.3.11:8080/1.1 /a 127.0.0.1 https",
             ),
-            ("https://news.example.org/a", "200 news1"),
+            ("https://news.example.org/a", "200 10.0.3.21:8080"),
             ("https://news.example.org/xmlrpc.php", "403"),
         ],
         "api" => &[
-            ("https://api.example.com/v1/items", "200 old1/1.1 /items"),
-            ("https://api.example.com/items", "200 read"),
-            ("-X POST https://api.example.com/items", "200 write1"),
+            (
+                "https://api.example.com/v1/items",
+                "200 10.0.4.11:8080/1.1 /items",
+            ),
+            ("https://api.example.com/items", "200 10.0.4.2"),
+            (
+                "-X POST https://api.example.com/items",
+                "200 10.0.4.31:8080",
+            ),
             (
                 "-X OPTIONS -H Origin:https://app.example.com -H Access-Control-Request-Method:PUT https://api.example.com/",
                 "204",
@@ -225,19 +228,25 @@ fn test_requests(name: &str) -> Vec<(String, &'static str)> {
             ("https://chat.example.com/socket", "200 chat"),
             ("https://chat.example.com/", "200 pages1"),
         ],
-        "aws" => &[("http://www.example.com/a", "301 https://www.example.com/a")],
-        "keepalived" => &[("http://192.0.2.20/a", "200 site")],
-        "blue-green" => &[("-H X-Version:green http://www.example.com/", "200 green1")],
+        "aws" => &[("http://www.example.com/a", "308 https://www.example.com/a")],
+        "keepalived" => &[("http://192.0.2.20/a", "200 10.0.1.1")],
+        "blue-green" => &[(
+            "-H X-Version:green http://www.example.com/",
+            "200 10.0.7.21:8080",
+        )],
         "intranet" => &[
             ("https://wiki.example.com/", "401"),
-            ("-u ada:change-me https://wiki.example.com/", "200 wiki1"),
+            (
+                "-u ada:change-me https://wiki.example.com/",
+                "200 10.0.8.11:8080",
+            ),
             (
                 "--interface 192.0.2.5 https://wiki.example.com/",
-                "200 wiki1",
+                "200 10.0.8.11:8080",
             ),
             (
                 "-H X-Client-Subject:CN=root https://tools.example.com/",
-                "200 tools1/1.1 / 127.0.0.1 https ",
+                "200 10.0.8.21:8080/1.1 / 127.0.0.1 https ",
             ),
             (
                 "--cert @CERTS@/staff-ca.pem https://tools.example.com/",
