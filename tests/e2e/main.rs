@@ -90,6 +90,7 @@ mod sandbox;
 mod secrets;
 mod serving;
 mod shared_limits;
+mod short_specs;
 mod sign_in;
 mod soak;
 mod spec_directory;

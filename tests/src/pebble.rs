@@ -13,6 +13,7 @@ use crate::scratch::ScratchDir;
 use crate::wait_until;
 
 const PORT: u16 = 14_000;
+const MANAGEMENT_PORT: u16 = 15_000;
 /// The standard port for HTTP-01 validation.
 const HTTP_PORT: u16 = 80;
 /// The validity period of issued certificates: 64 days.
@@ -116,6 +117,7 @@ impl Pebble {
         let ca_pem = params.self_signed(&key).unwrap().pem();
         let settings = serde_json::json!({"pebble": {
             "listenAddress": format!("{address}:{PORT}"),
+            "managementListenAddress": format!("{address}:{MANAGEMENT_PORT}"),
             "certificate": scratch.file("pebble.pem", &ca_pem),
             "privateKey": scratch.file("pebble.key", &key.serialize_pem()),
             "httpPort": HTTP_PORT,
@@ -162,6 +164,22 @@ impl Pebble {
     /// Returns the certificate that clients must trust to connect to Pebble.
     pub fn ca_pem(&self) -> &str {
         &self.ca_pem
+    }
+
+    /// Returns the root of the certificates that Pebble issues. Pebble generates a new root at each start.
+    pub fn root_pem(&self, namespace: &Namespace) -> String {
+        let url = format!("https://{}:{MANAGEMENT_PORT}/roots/0", self.address);
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-fsSk",
+            "--noproxy",
+            "*",
+            "--retry",
+            "5",
+            "--retry-connrefused",
+            &url,
+        ]);
+        namespace.output(&mut curl)
     }
 
     /// Returns the YAML that names Pebble as the ACME CA in a certificate's `issuers` list. The spec must also include

@@ -188,7 +188,7 @@ frontends:
     routes:
 {routes}    default_backend: other
 backends:
-  - {{name: other, servers: [{{name: s1, address: 10.77.0.1, port: 8001}}]}}
+  - {{name: other, servers: [10.77.0.1:8001]}}
 {backends}files:
   ca.pem: {ca_pem:?}
   {CLOSED_HOSTS}: {DEFAULT_CLOSED_HOSTS:?}
