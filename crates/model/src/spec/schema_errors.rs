@@ -399,7 +399,7 @@ fn quote(text: &str) -> String {
 }
 
 /// Examples of list and mapping fields, as `(parent section, example)`. The section is empty for a top-level field.
-const FIELD_EXAMPLES: [(&str, &str); 27] = [
+const FIELD_EXAMPLES: [(&str, &str); 26] = [
     ("", "global: {maxconn: 20000}"),
     ("", "defaults: {timeouts: {client: 30s}}"),
     ("", "addresses: [{ip: 192.0.2.10}]"),
@@ -435,7 +435,6 @@ const FIELD_EXAMPLES: [(&str, &str); 27] = [
     ("servers", "tls: {server_name: app.example.com}"),
     ("discovered", "tls: {server_name: app.example.com}"),
     ("routes", "headers: {X-Beta: '1'}"),
-    ("routes", "timeouts: {server: 5m}"),
 ];
 
 fn example_for(path: &str) -> Option<String> {
