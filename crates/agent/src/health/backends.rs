@@ -14,7 +14,8 @@ use hafleet_query::{Level, Problem};
 use super::change_history::{BackendChange, MAX_CLOCK_SKEW_MS, rollback_command};
 use super::overrides::format_provenance;
 use super::problems::{
-    HealthSnapshot, format_duration_ms, format_names, node_ids, problem, timestamp_from_ms,
+    HealthSnapshot, format_duration_ms, format_names, node_ids, problem, server_list_advice,
+    timestamp_from_ms,
 };
 
 /// A failure that starts within this time after a spec change is attributed to that change.
@@ -260,6 +261,10 @@ impl BackendFailures<'_> {
             if base.level == Level::Critical
                 && let Some(command) = origin.remedy
             {
+                // Servers also crash shortly after an unrelated change.
+                if first_with_cause.is_some() && command.starts_with("hafleet rollback") {
+                    cause += &server_list_advice(self.name);
+                }
                 remedy = command;
             }
         }

@@ -85,6 +85,11 @@ pub(crate) fn format_names(names: &[String]) -> String {
     abridged(names, MAX_LISTED_NAMES)
 }
 
+/// Returns a sentence to append to a cause whose remedy is a rollback, although the servers may be at fault.
+pub(super) fn server_list_advice(backend: &str) -> String {
+    format!(". To check the servers first, run `hafleet server list {backend}`")
+}
+
 pub(super) fn truncate_text(text: &str) -> String {
     match text.chars().count() > MAX_CAUSE_CHARS {
         true => text.chars().take(MAX_CAUSE_CHARS).chain(['…']).collect(),

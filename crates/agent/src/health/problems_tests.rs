@@ -178,7 +178,8 @@ fn outage_after_spec_change_suggests_rollback() {
     assert_eq!(problem.level, Level::Critical);
     assert_eq!(
         problem.cause,
-        "s1, s2: Layer4 connection problem: Connection refused. Started 4 s after spec 4.32"
+        "s1, s2: Layer4 connection problem: Connection refused. Started 4 s after spec 4.32. \
+         To check the servers first, run `hafleet server list site`"
     );
     assert_eq!(problem.remedy, "hafleet rollback 4.31 --wait 30s");
 

@@ -11,7 +11,9 @@ use hafleet_query::{Level, Problem};
 use hafleet_rollout::Ratio;
 
 use crate::health::change_history::rollback_command;
-use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, timestamp_from_ms};
+use crate::health::problems::{
+    HealthSnapshot, format_names, node_ids, problem, server_list_advice, timestamp_from_ms,
+};
 
 /// A node is an outlier only if its failure rate or latency is at least this multiple of its peers' value.
 const OUTLIER_FACTOR: u64 = 3;
@@ -234,7 +236,10 @@ fn incident_problem(
         .find_map(|incident| incident.failures.change)
     {
         Some(change) => (
-            format!("Started with spec {change}"),
+            match !is_frontend && base_problem.id == "requests-unanswered" {
+                true => format!("Started with spec {change}{}", server_list_advice(name)),
+                false => format!("Started with spec {change}"),
+            },
             remedy_for_change(snapshot, change, name, since_ms.unwrap_or_default()),
         ),
         None if is_frontend => (

@@ -117,6 +117,19 @@ fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
 }
 
 #[test]
+fn unanswered_requests_after_a_spec_change_also_suggest_the_server_list() {
+    let view = fleet(3, |_, report| {
+        report.traffic_failures = unanswered("site", ProxyKind::Backend, 33);
+    });
+    let problem = detect(&view).swap_remove(0);
+    assert!(
+        problem.cause.ends_with("`hafleet server list site`"),
+        "{problem:?}"
+    );
+    assert_eq!(problem.remedy, "hafleet rollback 4.31 --wait 30s");
+}
+
+#[test]
 fn unrouted_requests_after_a_spec_change_suggest_a_rollback() {
     let view = fleet(3, |_, report| {
         report.traffic_failures = unanswered("web", ProxyKind::Frontend, 33);
