@@ -25,6 +25,7 @@ mod backups;
 mod blocks;
 mod certificates;
 mod command_line;
+mod cut_connections;
 mod dashboard;
 mod dashboard_pages;
 mod data_plane;

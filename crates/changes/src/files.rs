@@ -68,6 +68,24 @@ impl SpecFiles {
         })
     }
 
+    /// Lists the backends that the resolved text `after` adds to the revision `before`, if they may have no server up.
+    pub(crate) fn new_backends(&self, before: Option<&Document>, after: &str) -> Vec<String> {
+        let before = before.and_then(|before| self.specs.read(before).ok());
+        let old = before.iter().flat_map(|before| &before.spec.backends);
+        let old: std::collections::HashSet<_> = old.map(|backend| &backend.name).collect();
+        let after = self.specs.read_text(after).ok();
+        let backends = after.iter().flat_map(|after| &after.spec.backends);
+        let new = backends.filter(|backend| {
+            let may_be_down = match backend.servers.is_empty() {
+                // Raw lines can respond without a server.
+                true => backend.raw.is_empty() || !backend.sources.is_empty(),
+                false => backend.health_check.is_some(),
+            };
+            may_be_down && !old.contains(&backend.name)
+        });
+        new.map(|backend| backend.name.clone()).collect()
+    }
+
     /// Runs [`Self::resolve`] for a spec that a caller submitted, on another thread and with the spec parsing timeout.
     /// The teams' parts come from `contents[PARTS_KEY]` if that key exists, and otherwise from the current spec.
     pub(crate) async fn resolve_proposal(

@@ -496,9 +496,12 @@ pub(crate) fn is_urgent(
         || lacks_servers(before) != lacks_servers(after)
 }
 
-/// Encodes as many backends as fit in one gossip value, and counts the others in `omitted_count`.
+/// Encodes as many backends as fit in one gossip value, and counts the others in `omitted_count`. Aborts are dropped first.
 fn encode_degraded_backends(backends: &DegradedBackends) -> String {
     json_to_fit(backends, |backends| {
+        if backends.aborts.pop().is_some() {
+            return true;
+        }
         let is_shorter = backends.worst.pop().is_some();
         backends.omitted_count = backends.omitted_count.saturating_add(u32::from(is_shorter));
         is_shorter

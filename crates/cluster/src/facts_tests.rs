@@ -129,6 +129,11 @@ fn full_facts() -> Facts {
                 ..DegradedBackend::default()
             }],
             omitted_count: 3,
+            aborts: vec![hafleet_model::report::RecurringAborts {
+                backend: "site".into(),
+                in_tunnels: true,
+                since_ms: 8,
+            }],
         },
         server_reach: ServerReach::Lacking {
             reason: "no server is up".into(),

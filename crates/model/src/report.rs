@@ -559,6 +559,19 @@ pub struct DegradedBackends {
     pub worst: Vec<DegradedBackend>,
     #[serde(rename = "more")]
     pub omitted_count: u32,
+    /// The first few backends whose established connections keep being aborted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aborts: Vec<RecurringAborts>,
+}
+
+/// Aborts of a backend's established responses or tunnels, for which an inactivity timeout may be responsible.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecurringAborts {
+    pub backend: String,
+    /// Whether TCP sessions or WebSockets are aborted, as opposed to HTTP responses.
+    pub in_tunnels: bool,
+    /// When the first abort was counted, in Unix milliseconds by the node's clock.
+    pub since_ms: i64,
 }
 
 /// A backend with servers that are not up or that fail requests, as seen by one HAProxy.

@@ -30,6 +30,8 @@ pub struct WriteResult {
     pub sign_in_changes: Vec<String>,
     /// The hosts and paths whose access rules a spec revision removes, widens or bypasses.
     pub exposures: Vec<String>,
+    /// The backends that a spec revision adds, and that may have no server up.
+    pub new_backends: Vec<String>,
     /// Whether the leader watches the spec revision at the caller's request.
     pub is_watched: bool,
 }
@@ -68,6 +70,7 @@ impl WriteResult {
             warnings: Vec::new(),
             sign_in_changes: Vec::new(),
             exposures: Vec::new(),
+            new_backends: Vec::new(),
             is_watched: false,
         }
     }
@@ -107,6 +110,7 @@ impl From<hafleet_cluster::WriteReceipt> for WriteResult {
             warnings: Vec::new(),
             sign_in_changes: Vec::new(),
             exposures: Vec::new(),
+            new_backends: Vec::new(),
             is_watched: false,
         }
     }
@@ -125,6 +129,7 @@ impl From<WriteResult> for v1::WriteSpecResponse {
             rollback: None,
             sign_in_changes: written.sign_in_changes,
             exposures: written.exposures,
+            new_backends: written.new_backends,
             watched: written.is_watched,
         }
     }

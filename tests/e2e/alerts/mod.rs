@@ -53,7 +53,7 @@ const SCENARIOS: &[&[Scenario]] = &[
 /// - It clears too quickly to observe.
 /// - It cannot occur while the problem with the ID `rollout` is active.
 /// - It needs a spec from a later release.
-const TESTED_ELSEWHERE: [&str; 29] = [
+const TESTED_ELSEWHERE: [&str; 30] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -62,6 +62,7 @@ const TESTED_ELSEWHERE: [&str; 29] = [
     "certificate-late",
     "certificate-missing",
     "change-not-reverted",
+    "connections-aborted",
     "descriptors-exhausted",
     "elastic-ip-immovable",
     "elastic-ip-stranded",

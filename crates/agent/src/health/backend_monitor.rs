@@ -20,6 +20,7 @@ use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::aborts::AbortTracker;
 use super::activity::ActivityHistory;
 use super::masked::MaskedFailureTracker;
 use super::traffic::TrafficTracker;
@@ -64,6 +65,7 @@ pub(crate) struct BackendMonitor {
     last_poll: Instant,
     activity: ActivityHistory,
     traffic: TrafficTracker,
+    aborts: AbortTracker,
 }
 
 /// The last known state of a backend.
@@ -121,6 +123,7 @@ impl BackendMonitor {
             last_poll: Instant::now(),
             activity,
             traffic,
+            aborts: AbortTracker::default(),
         }
     }
 
@@ -140,6 +143,9 @@ impl BackendMonitor {
         self.traffic
             .observe(&statistics, spec_revision, pid, &self.masked.reports());
         self.poll_count = self.poll_count.wrapping_add(1);
+        let time = (Instant::now(), jiff::Timestamp::now().as_millisecond());
+        let tunnel_timeout = |backend: &str| self.inspector.tunnel_timeout(backend);
+        self.aborts.observe(time, pid, &statistics, tunnel_timeout);
 
         let backends = || statistics.rows_of_kind(RowKind::Backend);
         let (healthy, suspect): (Vec<_>, Vec<_>) =
@@ -326,6 +332,7 @@ impl BackendMonitor {
         let backends = DegradedBackends {
             worst,
             omitted_count: saturating_u32(omitted),
+            aborts: self.aborts.reports(),
         };
         self.cluster
             .update_report(|report| report.degraded_backends = backends);

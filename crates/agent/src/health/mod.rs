@@ -3,6 +3,7 @@
 //! Each agent monitors its own HAProxy ([`backend_monitor`], [`reach`], [`route_monitor`], [`traffic`]) and gossips the
 //! results. Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
 
+mod aborts;
 pub(crate) mod activity;
 pub(crate) mod backend_monitor;
 mod backends;

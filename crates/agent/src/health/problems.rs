@@ -52,6 +52,7 @@ pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     problems.extend(backends::detect_problems(snapshot));
     problems.extend(snapshot.certificate_problems());
     problems.extend(super::traffic::detect_problems(snapshot));
+    problems.extend(super::aborts::detect_problems(snapshot));
     problems.extend(snapshot.agent_problems());
     problems.extend(snapshot.override_problems());
     let start_time = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);

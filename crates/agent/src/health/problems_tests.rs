@@ -151,7 +151,7 @@ fn report_failure(view: &mut View, nodes: &[usize], failure: &DegradedBackend) {
         let report = Arc::make_mut(&mut view.members[*node].report);
         report.degraded_backends = DegradedBackends {
             worst: vec![failure.clone()],
-            omitted_count: 0,
+            ..DegradedBackends::default()
         };
     }
 }

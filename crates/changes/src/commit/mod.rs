@@ -168,6 +168,7 @@ impl SpecWriter {
             Some(RevisionLabel::Feed(_)) => Vec::new(),
             _ => self.validator.files.exposures(current.as_deref(), text),
         };
+        let new_backends = self.validator.files.new_backends(current.as_deref(), text);
 
         // Edits, part changes and comments leave a last wave running. Only a different spec ends it.
         let replaced_rollout = last_wave_rollout
@@ -223,6 +224,7 @@ impl SpecWriter {
         }
         written.sign_in_changes = sign_in_changes;
         written.exposures = exposures;
+        written.new_backends = new_backends;
         Ok(written.with_warnings(spec.warnings))
     }
 

@@ -141,15 +141,24 @@ impl Changes {
             .local_port_conflicts(rendered, current_spec.as_ref())
             .into_iter();
         let taken_ports = conflicts.map(Into::into).collect();
-        match rendered.plan(&self.local.renderer.inspector).await {
-            Ok(plan) => v1::NodePlan {
-                taken_ports,
-                node_id,
-                change: plan.change.as_str().to_owned(),
-                steps: plan.steps.iter().map(ToString::to_string).collect(),
-                reason: plan.reason,
-                error: String::new(),
-            },
+        let inspector = &self.local.renderer.inspector;
+        match rendered.plan(inspector).await {
+            Ok(plan) => {
+                let (connections, limit) = match plan.change {
+                    ApplyMethod::Reload => inspector.connections_at_risk().await.unzip(),
+                    _ => (None, None),
+                };
+                v1::NodePlan {
+                    taken_ports,
+                    node_id,
+                    change: plan.change.as_str().to_owned(),
+                    steps: plan.steps.iter().map(ToString::to_string).collect(),
+                    reason: plan.reason,
+                    error: String::new(),
+                    open_connections: u32::try_from(connections.unwrap_or(0)).unwrap_or(u32::MAX),
+                    hard_stop_after: limit.map(Into::into),
+                }
+            }
             Err(error) => v1::NodePlan {
                 node_id,
                 error,

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use hafleet_api::v1;
+use hafleet_kit::display;
 use hafleet_model::spec::Diagnostic;
 
 use super::adopt::discarded;
@@ -125,11 +126,26 @@ fn format_plan(plan: &v1::PlanSpecResponse) -> String {
         format_list(SIGN_IN_CHANGES, &plan.sign_in_changes),
         certificate_orders.collect::<Vec<_>>().join("\n"),
         print::table(&["nodes", "change", "reason"], rows.collect()),
+        reload_impact(plan).map_or_else(String::new, |impact| format!("The reload {impact}")),
         waves,
         format_steps(plan),
     ];
     sections.retain(|section| !section.is_empty());
     sections.join("\n\n")
+}
+
+/// Describes how many connections the reloads may close, as in "may close 3 open connections after 10 min".
+pub(super) fn reload_impact(plan: &v1::PlanSpecResponse) -> Option<String> {
+    let nodes = || plan.nodes.iter().filter(|node| node.open_connections > 0);
+    let limits = nodes().filter_map(|node| node.hard_stop_after.as_ref());
+    let limit = display::format_seconds(limits.map(|limit| limit.seconds).min()?.unsigned_abs());
+    let connections = match nodes().map(|node| u64::from(node.open_connections)).sum() {
+        1_u64 => "1 open connection".to_owned(),
+        count => format!("{count} open connections"),
+    };
+    Some(format!(
+        "may close {connections} after {limit} (hard_stop_after)"
+    ))
 }
 
 /// Lists the planned steps. Nodes with identical steps share one list, and nodes without steps are omitted.

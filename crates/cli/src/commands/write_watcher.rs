@@ -5,6 +5,7 @@
 
 mod applied;
 mod legacy;
+mod new_backends;
 
 use std::time::Duration;
 
@@ -178,6 +179,7 @@ pub(crate) async fn finish(
         WriteScope::Spec | WriteScope::SpecWithParts => format!(" to {}", info.parent),
     };
     report(&mut client, &outcome, &target, write).await?;
+    new_backends::warn_if_down(&client, response).await;
     ensure_committed(response, write)
 }
 

@@ -9,7 +9,9 @@ use hafleet_model::Digest;
 use hafleet_model::spec::Diagnostic;
 
 use self::markdown::{MAX_OVERHEAD_BYTES, code, code_block, collapsed, list};
-use super::plan::{change_reason, exit_code, format_steps, group_nodes, request_plan};
+use super::plan::{
+    change_reason, exit_code, format_steps, group_nodes, reload_impact, request_plan,
+};
 use crate::commands::args::PlanArgs;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
@@ -165,7 +167,8 @@ fn summary(plan: &v1::PlanSpecResponse) -> String {
         0 => "none ran".to_owned(),
         passed => format!("{passed} passed"),
     };
-    format!("- Base revision: {base}\n- Reloads: {reloads}\n- Routing tests: {tests}")
+    let impact = reload_impact(plan).map_or_else(String::new, |impact| format!("; {impact}"));
+    format!("- Base revision: {base}\n- Reloads: {reloads}{impact}\n- Routing tests: {tests}")
 }
 
 fn section(title: &str, items: impl Iterator<Item = String>) -> String {

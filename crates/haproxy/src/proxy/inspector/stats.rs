@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use hafleet_statistics::Statistics;
 
+use super::super::old_processes;
 use super::super::old_servers::OldServers;
 use super::super::traffic::NodeTraffic;
 use super::Inspector;
@@ -65,6 +66,13 @@ impl Inspector {
                 return result;
             }
         }
+    }
+
+    /// Returns the number of client connections to the active process, and the time after a reload at which that
+    /// process would close them. Returns `None` if it has no such limit, or does not respond.
+    pub async fn connections_at_risk(&self) -> Option<(u64, Duration)> {
+        let limit = old_processes::hard_stop_after(&self.config_text_or_empty())?;
+        Some((self.traffic().await.ok()?.serving_connections(), limit))
     }
 
     /// Returns all certificates that the active process has loaded, whether or not the fleet manages them. The list is
@@ -222,6 +230,11 @@ impl Inspector {
         masking
             .map(|backend| (backend.name.clone(), !backend.resilience.is_sticky))
             .collect()
+    }
+
+    /// Returns the [tunnel timeout](RenderedBackend::tunnel_timeout) of `backend`, or `None` for an unknown backend.
+    pub fn tunnel_timeout(&self, backend: &str) -> Option<Duration> {
+        self.with_applied_backend(backend, |backend| backend.tunnel_timeout)
     }
 
     /// Returns whether clients would get errors if `backend` had no servers. Returns `false` for an unknown backend.
