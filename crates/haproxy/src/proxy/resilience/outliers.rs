@@ -6,9 +6,12 @@ use std::iter::Sum;
 
 use hafleet_statistics::Row;
 
-/// The numbers of readings over which servers are compared.
-const WINDOWS: [usize; 6] = [1, 2, 4, 8, 16, MAX_READINGS];
-pub(super) const MAX_READINGS: usize = 32;
+/// The numbers of readings over which servers are compared. The longer windows are for backends with little traffic.
+const WINDOWS: [usize; 9] = [1, 2, 4, 8, 16, RECENT_READINGS, 48, 64, MAX_READINGS];
+pub(super) const RECENT_READINGS: usize = 32;
+pub(super) const MAX_READINGS: usize = 96;
+/// Once a window has this many requests of a server, and twice the least number of failures, older ones do not count.
+const ENOUGH_REQUESTS: i64 = 50;
 /// The greatest probability that an outlier is a coincidence.
 const MAX_CHANCE: f64 = 1e-6;
 /// The number of unanswered requests that has that probability, if the peers respond to as many.
@@ -109,14 +112,19 @@ pub(super) enum Fault {
 pub(super) fn find(servers: &[&History], min_failures: i64) -> Vec<Option<Fault>> {
     let mut faults = vec![None; servers.len()];
     let last = |readings| Vec::from_iter(servers.iter().map(|server| server.last(readings)));
-    let overall = last(MAX_READINGS);
+    let overall = last(RECENT_READINGS);
     let overall_total: Counts = overall.iter().copied().sum();
     if servers.len() < 2 || overall_total.answered == 0 {
         return faults;
     }
     let open = servers.iter().map(|server| float(server.open));
     let mean_open = open.sum::<f64>() / float(i64::try_from(servers.len()).unwrap_or(i64::MAX));
-    for counts in WINDOWS.map(last) {
+    let mut is_decided = vec![false; servers.len()];
+    for readings in WINDOWS {
+        if is_decided.iter().all(|is_decided| *is_decided) {
+            break;
+        }
+        let counts = last(readings);
         let total: Counts = counts.iter().copied().sum();
         let has_working_peer = counts
             .iter()
@@ -125,12 +133,16 @@ pub(super) fn find(servers: &[&History], min_failures: i64) -> Vec<Option<Fault>
         let mut answered = Vec::from_iter(counts.iter().map(|server| server.answered));
         let typical = *answered.select_nth_unstable(servers.len().div_ceil(2)).1;
         for (index, own) in counts.into_iter().enumerate() {
+            if is_decided[index] {
+                continue;
+            }
             let is_unlikely = || {
                 let peers = [total.since(own), overall_total.since(overall[index])];
                 let rates = peers.into_iter().map(Counts::failure_rate);
                 chance(own, rates.fold(MIN_FAILURE_RATE, f64::max)) < MAX_CHANCE
             };
-            let fault = if own.answered == 0 && own.refused >= min_failures && has_working_peer {
+            faults[index] = if own.answered == 0 && own.refused >= min_failures && has_working_peer
+            {
                 Some(Fault::Refuses)
             } else if own.answered + own.failed + own.refused == 0
                 && own.tried.min(typical) >= MIN_UNANSWERED.max(min_failures)
@@ -143,7 +155,8 @@ pub(super) fn find(servers: &[&History], min_failures: i64) -> Vec<Option<Fault>
             } else {
                 None
             };
-            faults[index] = faults[index].or(fault);
+            is_decided[index] = faults[index].is_some()
+                || own.answered + own.failed >= ENOUGH_REQUESTS.max(2 * min_failures);
         }
     }
     faults

@@ -18,11 +18,11 @@ use hafleet_model::Digest;
 use hafleet_statistics::{EJECTED, FAILING_OPEN};
 use serde::{Deserialize, Serialize};
 
-use super::outliers::{self, Counts, Fault, History, MAX_READINGS, float};
+use super::outliers::{self, Counts, Fault, History, MAX_READINGS, RECENT_READINGS, float};
 
 /// A longer gap between two readings counts as this long, so that nothing expires while the agent is stalled.
 const MAX_STEP: Duration = Duration::from_secs(5);
-const HISTORY: Duration = Duration::from_secs(8);
+const HISTORY: Duration = Duration::from_secs(24);
 /// A server is *busy* if its open requests exceed twice their mean over [`USUAL_PERIOD`], plus this number.
 const BUSY_MARGIN: f64 = 3.0;
 const USUAL_PERIOD: Duration = Duration::from_mins(1);
@@ -287,7 +287,7 @@ impl Pool {
 
     pub(super) fn has_traffic(&self) -> bool {
         let mut histories = self.servers.values().map(|server| &server.history);
-        histories.any(|history| history.last(MAX_READINGS).tried > 0)
+        histories.any(|history| history.last(RECENT_READINGS).tried > 0)
     }
 
     /// Returns whether an action must be repeated soon, or the next check may take a server down.
@@ -338,20 +338,22 @@ impl Server {
         self.history.counts.push_front(counts);
         (self.reading, self.history.open) = (reading, reading.open);
 
-        let (open, (mean, period)) = (float(reading.open), &mut self.usual);
-        let is_above_usual = open > BUSY_MARGIN + 2.0 * *mean;
+        let (open, (mean, observed)) = (float(reading.open), self.usual);
+        let is_above_usual = open > BUSY_MARGIN + 2.0 * mean;
         self.busy_since = is_above_usual.then(|| self.busy_since.unwrap_or(now));
-        // The mean describes neither idle times nor faults.
-        if counts.tried > 0
-            && reading.health == Health::Up
-            && !matches!(reading.check, Check::Unwell | Check::Failed)
-        {
-            *period = (*period + elapsed).clamp(Duration::from_millis(1), USUAL_PERIOD);
-            let is_busy = self
-                .busy_since
-                .is_some_and(|since| now >= since + MIN_BUSY_TIME);
-            let period = if is_busy { USUAL_PERIOD } else { *period };
-            *mean += (open - *mean) * elapsed.div_duration_f64(period);
+        // The mean describes neither idle times nor faults. A check that has never passed is no sign of a fault.
+        let has_fault = self.is_failing() && !self.has_new_check(policy);
+        if counts.tried > 0 && reading.health == Health::Up && !has_fault {
+            let observed = (observed + elapsed).clamp(Duration::from_millis(1), USUAL_PERIOD);
+            let period = if self.is_busy(now) {
+                USUAL_PERIOD
+            } else {
+                observed
+            };
+            self.usual = (
+                mean + (open - mean) * elapsed.div_duration_f64(period),
+                observed,
+            );
         }
 
         if reading.check == Check::Passed {

@@ -24,6 +24,8 @@ struct Backend {
     policy: Policy,
     servers: Vec<Simulated>,
     ticks: u32,
+    /// Whether each server gets one request per second, instead of six per tick.
+    is_quiet: bool,
     random: u64,
 }
 
@@ -58,6 +60,7 @@ impl Backend {
             policy,
             servers,
             ticks: 0,
+            is_quiet: false,
             random: 1,
         };
         backend.run(10);
@@ -69,9 +72,14 @@ impl Backend {
         self
     }
 
-    /// Runs HAProxy alone for one tick. Each server of the tier that has the traffic gets six requests.
+    /// Runs HAProxy alone for one tick.
     fn run_haproxy(&mut self) {
         self.ticks += 1;
+        let requests = if self.is_quiet {
+            u32::from(self.ticks.is_multiple_of(4))
+        } else {
+            6
+        };
         let up = self
             .servers
             .iter()
@@ -79,7 +87,8 @@ impl Backend {
         let tier = up.filter_map(|server| server.reading.tier).min();
         for (index, server) in (0..).zip(&mut self.servers) {
             let reading = &mut server.reading;
-            for _ in (0..6).filter(|_| reading.health == Health::Up && reading.tier == tier) {
+            for _ in (0..requests).filter(|_| reading.health == Health::Up && reading.tier == tier)
+            {
                 self.random = self
                     .random
                     .wrapping_mul(6_364_136_223_846_793_005)
@@ -242,6 +251,23 @@ fn hung_server_is_ejected_until_it_responds() {
 }
 
 #[test]
+fn hung_server_of_a_quiet_backend_is_ejected() {
+    let mut backend = Backend::new(4);
+    (backend.is_quiet, backend.servers[0].hangs) = (true, true);
+    backend.assert_after(17, "DUUU");
+}
+
+#[test]
+fn server_that_has_recovered_is_not_ejected_for_earlier_failures() {
+    let mut backend = Backend::new(4);
+    (backend.servers[0].errors, backend.servers[1].errors) = (100, 100);
+    backend.assert_after(25, "DUUU");
+    backend
+        .all(|server| server.errors = 0)
+        .assert_after(10, "UUUU");
+}
+
+#[test]
 fn new_server_with_unfinished_long_polls_is_not_ejected() {
     let mut backend = Backend::new(4);
     backend.pool = Pool::default();
@@ -372,6 +398,13 @@ fn any_failure_qualifies_after_the_check_has_changed() {
     backend.policy.check = Some(Digest::of(b"wrong path"));
     backend.all(|server| (server.check, server.reading.check) = (Check::Failed, Check::Pending));
     backend.assert_during(300, "UU");
+
+    // Traffic that grows slowly is no overload.
+    for open in 1..20 {
+        backend
+            .all(|server| server.reading.open = open)
+            .assert_during(30, "UU");
+    }
 
     // Once a server has passed the new check, its failures mean what they say.
     backend.all(|server| server.check = Check::Passed).run(2);
