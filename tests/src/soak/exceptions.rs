@@ -123,6 +123,7 @@ mod tests {
             ClockSteps,
             ServerStops,
             ServerMisbehaves,
+            Overload,
             HarmfulChange,
             UnresolvedHostName,
             UnlistedServersFailChecks,
