@@ -75,9 +75,13 @@ fn status_reports_ejection_retries_and_fail_open() {
         (
             "server-failing",
             "everywhere",
-            "second is ejected on all load balancers",
+            "second has been ejected on all load balancers",
         ),
-        ("server-failing", "one-node", "second is ejected on n2 only"),
+        (
+            "server-failing",
+            "one-node",
+            "second has been ejected on n2 only",
+        ),
         (
             "server-failing",
             "retried",
@@ -109,7 +113,7 @@ fn roll_stops_at_an_updated_server_that_is_ejected() {
     let backend = backend("app", 8091, "/up", EJECTION);
     let fleet = start_fleet(1, &spec("default_backend: app", &backend));
     let _load = start_load(&fleet, &[1]);
-    wait_symptom(&fleet, "server-failing", "app", "second is ejected");
+    wait_symptom(&fleet, "server-failing", "app", "second has been ejected");
     // The ejected server goes first, and the command does not repair it.
     let client = fleet.client();
     let mut roll = Command::new(hafleet_binary());

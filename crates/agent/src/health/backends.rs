@@ -142,7 +142,7 @@ impl BackendFailures<'_> {
                 continue;
             };
             let lists = [
-                (&masked.ejected, "is ejected"),
+                (&masked.ejected, "has been ejected"),
                 (&masked.retried, "needs retries"),
                 (&masked.rejecting, "returns far more 4xx than its peers"),
             ];

@@ -473,7 +473,7 @@ fn masked_failures_and_fail_open_name_their_nodes() {
 
     report_failure(&mut view, &[0, 1], &ejecting(&["s1"]));
     report_failure(&mut view, &[2], &ejecting(&["s1", "s2"]));
-    let symptom = "servers of site fail requests: s1 is ejected on all load balancers; s2 is ejected on lb3 only";
+    let symptom = "servers of site fail requests: s1 has been ejected on all load balancers; s2 has been ejected on lb3 only";
     assert_eq!(
         ids_and_symptoms(&view, &spec),
         [("server-failing".into(), symptom.into())]

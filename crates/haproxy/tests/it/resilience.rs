@@ -499,10 +499,22 @@ fn fail_open_uses_only_servers_in_service_that_have_passed() {
         apply(&mut proxy, &spec, 1).await;
         wait_for_report(&proxy, "UP, UP, UP, DOWN, UP, 3").await;
 
+        assert_eq!(lasting_responders().await, "a b c");
+        let failed_at = Instant::now();
         set_all(&apps, Fault::Unhealthy);
         assert_eq!(lasting_responders().await, "a b c");
         let held = "DOWN (fail-open), ".repeat(3);
         wait_for_report(&proxy, &format!("{held}DOWN, DOWN, 0")).await;
+        let page = proxy
+            .inspector()
+            .raw_stats(6, false)
+            .await
+            .unwrap()
+            .unwrap();
+        let page = Statistics::parse(&page.stat).unwrap();
+        for row in [page.server("app", "a"), page.backend("app")] {
+            assert!(row.unwrap().number("lastchg").unwrap() <= failed_at.elapsed().as_secs());
+        }
         apply_with_states(&mut proxy, &spec, &[("a", Drain), ("b", Maint)]).await;
         assert_eq!(lasting_responders().await, "c");
 

@@ -25,9 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// This lets requests that arrived at the last moment complete.
 const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
-/// How long an updated server takes requests before the roll continues. The agents need this time to eject a server that
-/// passes its health checks but fails requests, and they never eject the last server.
-const PROBATION: Duration = Duration::from_secs(3);
+/// In a backend with traffic, an updated server is on *probation* until it has responded to this many requests. The agents
+/// need time to eject a server that passes its health checks but fails requests, and they eject only a few.
+const PROBATION_SUCCESSES: i64 = 5;
+const MAX_PROBATION: Duration = Duration::from_secs(20);
 
 /// A server whose command failed, or that has not reached the state that the roll is waiting for.
 pub(super) struct ServerFailure {
@@ -378,7 +379,24 @@ impl Roll<'_> {
         let mut not_up = Vec::new();
         let mut snapshot = self.fleet.snapshot().await?;
         if snapshot.has_traffic() {
-            tokio::time::sleep(PROBATION).await;
+            let is_on_probation = |now: &BackendSnapshot, server: &str| {
+                let successes = now
+                    .successes(server)?
+                    .saturating_sub(snapshot.successes(server)?);
+                let is_decided =
+                    successes >= PROBATION_SUCCESSES || ejection(now, server).is_some();
+                (!is_decided).then(|| "too few successful requests".to_owned())
+            };
+            let label = "waiting for the first responses";
+            // A timeout does not stop the roll: all servers may share the failures.
+            self.wait_for(
+                label,
+                servers,
+                MAX_PROBATION,
+                OnInterrupt::Stop,
+                is_on_probation,
+            )
+            .await;
             snapshot = self.fleet.snapshot().await?;
         }
         for server in partition_by_outcome(servers, outcome, &mut not_up) {

@@ -39,6 +39,10 @@ struct ObservedServer {
     /// Whether the server has received requests in the last second.
     #[serde(default)]
     has_traffic: bool,
+    /// The number of responses, minus twice the number of failures.
+    #[serde(default)]
+    successes: i64,
+    is_backup: bool,
     address: String,
 }
 
@@ -52,7 +56,6 @@ struct LoadBalancerRow {
 #[derive(Deserialize)]
 struct ServerRow {
     name: String,
-    is_backup: bool,
     #[serde(flatten)]
     observed: ObservedServer,
 }
@@ -77,11 +80,13 @@ pub(super) fn snapshot_query(backend: &str) -> Result<Expression, Failure> {
     // HAProxy's health counter peaks at `rise + fall - 1`, so a lower value means that a recent check has failed.
     let is_failing = "has(s.check_health) && has(s.check_rise) && has(s.check_fall) \
         && s.check_health < s.check_rise + s.check_fall - 1";
+    let successes = "has(s.hrsp_5xx) \
+        ? s.hrsp_1xx + s.hrsp_2xx + s.hrsp_3xx + s.hrsp_4xx - 2 * (s.hrsp_5xx + s.wretr + s.eresp) : s.stot";
     let text = format!(
         "lbs.map(lb, {{'id': lb.id, 'servers': lb.servers.filter(s, s.backend == {name}).map(s, \
          {{'name': s.name, 'is_backup': s.backup, 'state': s.state, 'sessions': s.scur + s.qcur, \
          'is_failing': {is_failing}, 'is_ejected': s.status == '{EJECTED}', 'has_traffic': has(s.rate) && s.rate > 0, \
-         'address': has(s.addr) ? s.addr : ''}})}})"
+         'successes': {successes}, 'address': has(s.addr) ? s.addr : ''}})}})"
     );
     Expression::compile(&text).map_err(Failure::invalid)
 }
@@ -98,7 +103,7 @@ impl BackendSnapshot {
         for lb in lbs {
             for row in lb.servers {
                 if !snapshot.servers.contains_key(&row.name) {
-                    let order = match row.is_backup {
+                    let order = match row.observed.is_backup {
                         true => &mut backups,
                         false => &mut snapshot.order,
                     };
@@ -207,6 +212,17 @@ impl BackendSnapshot {
             .observations(server)
             .filter(|(_, observed)| observed.is_ejected);
         ejected.map(|(lb, _)| lb.as_str()).collect()
+    }
+
+    /// Returns the successful requests of `server` on all load balancers, less a penalty for failed ones. Returns `None`
+    /// for a backup, which gets no requests.
+    pub(super) fn successes(&self, server: &str) -> Option<i64> {
+        let active = self
+            .observations(server)
+            .filter(|(_, observed)| !observed.is_backup);
+        active
+            .map(|(_, observed)| observed.successes)
+            .reduce(i64::saturating_add)
     }
 
     pub(super) fn has_traffic(&self) -> bool {

@@ -379,16 +379,24 @@ fn correction(
             up[usize::from(tier > 0)] += 1;
         }
     }
-    Correction { statuses, up }
+    let is_failing_open = statuses.values().any(|status| *status != EJECTED);
+    Correction {
+        statuses,
+        up,
+        failing_open_since: is_failing_open.then(Instant::now),
+    }
 }
 
 fn publish(
     overrides: &mut HealthOverrides,
     backend: &str,
-    correction: Correction,
+    mut correction: Correction,
     held: HeldServers,
 ) {
     let previous = overrides.corrections.remove(backend).unwrap_or_default();
+    if let Some(since) = &mut correction.failing_open_since {
+        *since = previous.failing_open_since.unwrap_or(*since);
+    }
     if previous.statuses != correction.statuses {
         let statuses = correction.statuses.iter();
         let ejected = Vec::from_iter(

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
-use hafleet_statistics::RowKind;
+use hafleet_statistics::{FAILING_OPEN, RowKind};
 
 use super::pool::{HeldServers, Pass};
 use crate::files;
@@ -12,9 +13,10 @@ use crate::proxy::Inspector;
 use crate::render::RenderedServer;
 use crate::runtime::RuntimeSocket;
 
-/// The indexes of `status`, `act` and `bck`, which are the same in all versions (Management Guide, section 9.1).
+/// The indexes of `status`, `act`, `bck` and `lastchg`. They are the same in all versions (Management Guide, section 9.1).
 const STATUS: usize = 17;
 const SERVER_COUNTS: [usize; 2] = [19, 20];
+const LAST_CHANGE: usize = 23;
 
 /// A variable of the rules with which hafleet 0.5.0 failed open inside HAProxy.
 const LEGACY_RULES_MARKER: &str = "txn.hafleet_open_server";
@@ -32,6 +34,8 @@ pub(super) struct Correction {
     pub(super) statuses: BTreeMap<Arc<str>, &'static str>,
     /// The numbers of active and of backup servers that are up.
     pub(super) up: [usize; 2],
+    /// When the first server got the status [`FAILING_OPEN`]. HAProxy knows only when that server last came up.
+    pub(super) failing_open_since: Option<Instant>,
 }
 
 impl HealthOverrides {
@@ -59,6 +63,9 @@ impl HealthOverrides {
     fn correct_line(&self, line: &str) -> Option<String> {
         let correction = self.corrections.get(line.split(',').next()?)?;
         let up = correction.up.map(|count| count.to_string());
+        let seconds = correction
+            .failing_open_since
+            .map(|since| since.elapsed().as_secs().to_string());
         let mut cells = Vec::from_iter(line.split(','));
         let (service, status) = (*cells.get(1)?, *cells.get(STATUS)?);
         if service == "BACKEND" {
@@ -72,6 +79,11 @@ impl HealthOverrides {
             }
         } else if !status.starts_with("MAINT") && !status.starts_with("DRAIN") {
             cells[STATUS] = correction.statuses.get(service)?;
+        }
+        let is_corrected_to_down =
+            cells[STATUS] == FAILING_OPEN || (service == "BACKEND" && cells[STATUS] == "DOWN");
+        if let Some(seconds) = seconds.as_ref().filter(|_| is_corrected_to_down) {
+            *cells.get_mut(LAST_CHANGE)? = seconds;
         }
         Some(cells.join(","))
     }
