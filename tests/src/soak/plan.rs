@@ -50,7 +50,7 @@ pub enum Feature {
     ConnectionLimit,
     /// The servers pass their health checks only if those send a header.
     CheckHeaders,
-    /// Routes have conditions, a rewrite, a split by cookie, and a policy with CORS and a long header.
+    /// Routes have conditions, a rewrite, a timeout, a split by cookie, and a policy with CORS and a long header.
     RoutePolicy,
     /// A host with its own clients is in maintenance.
     Maintenance,

@@ -245,7 +245,7 @@ backends:
                 "{{hosts: [{host}], path_prefix: /, except_headers: {{x-test: {{contains: [skip]}}}}, replace_prefix: /, \
                  split: {{{backend}: 1}}, share_by: cookie, request_headers: {{set: {{x-service: {service}}}}}, hsts: true, \
                  response_headers: {{set: {{content-security-policy: {}}}}}, cors: {{origins: ['{ALLOWED_ORIGIN}']}}, \
-                 rate_limits: [{limit}]}}",
+                 rate_limits: [{limit}], timeouts: {{server: 30s}}}}",
                 "a".repeat(2_000)
             ),
             false => format!("{{host: {host}, backend: {backend}}}"),
