@@ -531,3 +531,42 @@ fn vip_prefers_a_current_standby_to_an_outdated_one() {
     assert!(fleet.holders_of(VIP.into()).contains(&current));
     assert_eq!(moves.vips, 1);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn recovered_standby_outranks_a_broken_one_without_the_holders_agent() {
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    let holder = wait_for("all nodes are ranked", FLEET_TIMEOUT, || {
+        check_failover_order(fleet, VIP.into(), &fleet.node_numbers())
+    });
+    let [broken, recovered] = standbys_by_rank(fleet, holder);
+    let rank = |number| rank_of(fleet, number, VIP.into()).unwrap();
+    fleet.kill_agent(holder);
+    fleet.break_route(broken, SERVER_NETWORK, RouteLoss::Unreachable);
+    wait_readiness(fleet, broken, "503");
+
+    let moves = fixture.moves_during(|| {
+        let haproxy = fleet.node(recovered).wait_single_haproxy();
+        haproxy.signal(Signal::STOP);
+        wait_until("both standbys fail", FLEET_TIMEOUT, || {
+            rank(recovered) < 0 && rank(recovered) == rank(broken)
+        });
+        haproxy.signal(Signal::KILL);
+        wait_until("the recovered standby is ahead", FLEET_TIMEOUT, || {
+            rank(recovered) > rank(broken)
+        });
+        pause(SETTLE_TIME);
+    });
+    assert_eq!(moves.vips, 0);
+
+    let moves = fixture.moves_during(|| {
+        fleet.unplug(holder);
+        wait_until("the recovered standby has the VIP", FLEET_TIMEOUT, || {
+            fleet.holders_of(VIP.into()).contains(&recovered)
+        });
+        pause(SETTLE_TIME);
+    });
+    assert_eq!(moves.vips, 1);
+}

@@ -1,7 +1,7 @@
 //! Configures keepalived for the spec's VIPs, and reports which VIPs this node holds.
 //!
 //! For each VIP, every agent derives the same failover order from gossip, with the *planner* `floating_ip::plan`. A
-//! node's position in that order is its *rank*, which sets its VRRP priority. The planner also *rebalances*: it moves
+//! node's position in that order is one input of its [rank](super::rank). The planner also *rebalances*: it moves
 //! VIPs away from a healthy node that holds too many.
 //!
 //! The agent does not run keepalived. A separate *supervisor* process (`hafleet agent vrrp`) runs it, and the agent
@@ -29,10 +29,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
-use super::keepalived::{
-    Rank, UNRANKED_ADJUSTMENT, Unicast, VrrpInstance, rank_adjustment, render_configuration,
-};
+use super::keepalived::{Unicast, VrrpInstance, render_configuration};
 use super::peers::{PeerSelector, Peers};
+use super::rank::{NodeState, Position, Rank, VipState, rank};
 use crate::virtual_ip::status::holders_of;
 
 /// The loop polls often, because it notices and reports a VIP move only at its next poll.
@@ -48,9 +47,6 @@ const UNICAST_JOIN_DELAY: Duration = Duration::from_secs(4);
 /// How long the planner ignores the holder of a newly added VIP. The first holder is arbitrary: it is the node whose
 /// keepalived reloads first. The node with the best rank then preempts that holder.
 const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
-
-/// How long a holder waits for the planned node to take a VIP, before it lets any node take it.
-const HANDOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The polling interval while there are no VIPs to manage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
@@ -209,8 +205,9 @@ impl VrrpController {
         }
         self.held = self.held_vips(&vips, &hosts);
         self.update_report(&vips);
-        let is_drained = drained.contains(&self.fleet.node);
-        self.update_ranks(&vips, &view, &hosts, is_drained, is_waiting)
+        let is_drained = (!is_waiting).then(|| drained.contains(&self.fleet.node));
+        let node = self.node_state(&view, is_drained);
+        self.update_ranks(&vips, &view, &hosts, node)
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))?;
         write_result
     }
@@ -264,7 +261,7 @@ impl VrrpController {
                 for vip in vips {
                     let rank_path = self.files.rank_file(vip.address);
                     if !rank_path.exists() {
-                        write_if_changed(&rank_path, UNRANKED_ADJUSTMENT)?;
+                        write_if_changed(&rank_path, &Rank::Unranked.file_content())?;
                     }
                 }
                 write_if_changed(
@@ -366,86 +363,54 @@ impl VrrpController {
         holders
     }
 
+    fn node_state(&mut self, view: &View, is_drained: Option<bool>) -> NodeState {
+        let local = view.local_member();
+        let fault = local.and_then(|member| member.report.serving_fault());
+        let is_leaving =
+            is_drained == Some(true) || matches!(fault, Some(ServingFault::Lacking(_)));
+        self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or_else(Instant::now));
+        NodeState {
+            health: fault.into(),
+            is_drained,
+            is_incomplete: self.unreachable_peer_has_more_binds(view),
+            leaving_for: self.leaving_since.map(|since| since.elapsed()),
+        }
+    }
+
     /// Writes this node's rank for each VIP, and updates `remote_vips`.
     ///
-    /// A rank normally changes only while its VIP has exactly one holder. With no holder or several, the rank stays
-    /// unchanged so that VRRP can settle. A VIP in `added_vips` is ranked regardless of its holders.
-    ///
-    /// Rebalancing is postponed until every VIP has exactly one holder and `added_vips` is empty. A drain or a fault of
-    /// this node takes effect immediately.
-    ///
-    /// While a restarted agent `is_waiting` for the current drains, only a fault changes the ranks of its previous run.
+    /// A VIP's failover order is *settled* if the VIP has exactly one holder or was just added. An order that
+    /// rebalances is settled only if every VIP has exactly one holder, and none was just added.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
         view: &View,
         hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
-        is_drained: bool,
-        is_waiting: bool,
+        node: NodeState,
     ) -> io::Result<()> {
         let holders = self.sole_holders(vips, view);
-        let all_have_one_holder = holders.len() == vips.len();
         let plan = floating_ip::plan(hosts, &holders);
-        let fault = view
-            .local_member()
-            .and_then(|member| member.report.serving_fault());
-        let is_leaving =
-            (is_drained && !is_waiting) || matches!(fault, Some(ServingFault::Lacking(_)));
-        self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or_else(Instant::now));
-        let is_handing_over = self
-            .leaving_since
-            .is_some_and(|since| since.elapsed() < HANDOVER_TIME);
-        let is_unconfirmed = fault == Some(ServingFault::ServersUnchecked);
-        let is_incomplete = self.unreachable_peer_has_more_binds(view);
-        for vip in vips {
-            let order = plan.get(&vip.address);
-            let holder = holders.get(&vip.address);
+        for address in vips.iter().map(|vip| vip.address) {
+            let (order, holder) = (plan.get(&address), holders.get(&address));
             if let Some(holder) = holder
                 && *holder != self.fleet.node
             {
-                self.record_remote_vip(vip.address, holder, order);
+                self.record_remote_vip(address, holder, order);
             }
-
-            let may_change_rank =
-                !is_waiting && (holder.is_some() || self.added_vips.contains_key(&vip.address));
-            let is_rebalance =
-                order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
-            let is_postponed = is_rebalance && !all_have_one_holder;
-            let is_holder = self.held.contains_key(&vip.address);
-            let current = || self.files.read_rank(vip.address);
-            let rank = match order {
-                Some(order)
-                    if is_handing_over && is_holder && is_led_by_serving_node(order, hosts) =>
-                {
-                    Rank::HandingOver
-                }
-                _ if fault.is_some_and(ServingFault::is_certain) => Rank::Failing,
-                // A suspect node keeps its VIPs, but does not take one from a drained node.
-                _ if fault == Some(ServingFault::Suspect) && !is_holder => Rank::Failing,
-                _ if is_drained && is_waiting => continue,
-                _ if is_drained => Rank::Drained,
-                _ if is_incomplete && (is_holder || fault.is_none()) => Rank::Incomplete,
-                _ if is_unconfirmed && !is_holder && !current().starts_with('-') => {
-                    Rank::Unconfirmed
-                }
-                // While it is uncertain whether the node can serve, it keeps its rank, which may record a fault.
-                Some(order) if fault.is_none() && may_change_rank && !is_postponed => {
-                    // A failed holder keeps the first position until the VIP has moved, so that no standby's priority
-                    // changes. keepalived would restart that standby's takeover timer, and the next one would get the
-                    // VIP for a moment.
+            let settled = order.filter(|order| match order.cause {
+                Some(MoveReason::Rebalance(_)) => holders.len() == vips.len(),
+                _ => holder.is_some() || self.added_vips.contains_key(&address),
+            });
+            let vip = VipState {
+                is_holder: self.held.contains_key(&address),
+                has_successor: order.is_some_and(|order| is_led_by_serving_node(order, hosts)),
+                position: settled.map_or(Position::Unsettled, |order| {
                     let has_failed_holder = holder.is_some_and(|holder| has_failed(view, holder));
-                    let position = order.nodes.iter().position(|node| *node == self.fleet.node);
-                    Rank::InService(position.map(|index| index + usize::from(has_failed_holder)))
-                }
-                // A confirmed node outranks the unconfirmed ones even if the holder is unknown.
-                _ if fault.is_none()
-                    && current() == rank_adjustment(Rank::Unconfirmed).trim_end() =>
-                {
-                    Rank::InService(None)
-                }
-                _ => continue,
+                    position_in(order, &self.fleet.node, has_failed_holder)
+                }),
             };
-            self.files.write_rank(vip.address, rank_adjustment(rank))?;
+            let previous = self.files.read_rank(address);
+            self.files.write_rank(address, rank(node, vip, previous))?;
         }
         Ok(())
     }
@@ -524,6 +489,15 @@ impl Reconcile for VrrpController {
             Err(reason) => Outcome::Failed(reason),
             Ok(()) => Outcome::Done,
         }
+    }
+}
+
+/// A failed holder keeps the first position until the VIP has moved, so that no standby's priority changes. keepalived
+/// would restart that standby's takeover timer, and the next standby would get the VIP for a moment.
+fn position_in(order: &FailoverOrder, node: &NodeId, has_failed_holder: bool) -> Position {
+    match order.nodes.iter().position(|listed| listed == node) {
+        Some(index) => Position::Listed(index + usize::from(has_failed_holder)),
+        None => Position::Unlisted,
     }
 }
 

@@ -11,6 +11,7 @@ use hafleet_haproxy::open_lock_file;
 use hafleet_kit::{block_in_place, file};
 use rustix::fs::FlockOperation;
 
+use super::rank::Rank;
 use super::runtime_dir::RuntimeDir;
 
 const RANK_FILE_PREFIX: &str = "place-";
@@ -54,14 +55,14 @@ impl VrrpFiles {
         self.0.join("serves")
     }
 
-    /// Returns the file with the VRRP priority adjustment for this node's *rank*: its position in the failover order of
-    /// `address`. The agent writes it.
+    /// Returns the file with the VRRP priority adjustment for this node's [`Rank`]. The agent writes it.
     pub(super) fn rank_file(&self, address: IpAddr) -> PathBuf {
         self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
     }
 
     /// Writes the rank file of `address`, both on disk and in the supervisor's [`RuntimeDir`]. Either write suffices.
-    pub(super) fn write_rank(&self, address: IpAddr, adjustment: &str) -> io::Result<()> {
+    pub(super) fn write_rank(&self, address: IpAddr, rank: Rank) -> io::Result<()> {
+        let adjustment = &rank.file_content();
         let is_in_memory = RuntimeDir::new(self)
             .existing()
             .is_some_and(|files| write_if_changed(&files.rank_file(address), adjustment).is_ok());
@@ -71,12 +72,13 @@ impl VrrpFiles {
         }
     }
 
-    /// Returns the adjustment that keepalived uses for `address`, without padding. It is empty if there is none.
-    pub(super) fn read_rank(&self, address: IpAddr) -> String {
+    /// Returns the rank that keepalived uses for `address`.
+    pub(super) fn read_rank(&self, address: IpAddr) -> Rank {
         let read = |files: &Self| fs::read_to_string(files.rank_file(address)).ok();
         let in_memory = RuntimeDir::new(self).existing();
         let text = in_memory.as_ref().and_then(read).or_else(|| read(self));
-        text.unwrap_or_default().trim_end().to_owned()
+        let adjustment = text.and_then(|text| text.trim_end().parse().ok());
+        adjustment.map_or(Rank::Unranked, Rank::from_adjustment)
     }
 
     /// Returns the VIPs that have a rank file.

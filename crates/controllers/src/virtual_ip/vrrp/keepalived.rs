@@ -4,8 +4,7 @@
 //! priority adjustments from files and adds them to the base priority (keepalived.conf(5), `track_file`):
 //!
 //! - The file `serves` has the adjustment for HAProxy's health.
-//! - Each VIP has a `place-*` file with the adjustment for the node's *rank*. The rank is the node's position in that
-//!   VIP's failover order.
+//! - Each VIP has a `place-*` file with the adjustment for the node's [rank](super::rank).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,8 +13,6 @@ use super::files::VrrpFiles;
 
 /// The priority adjustment for a healthy HAProxy. It is large enough to beat every node whose HAProxy is unhealthy.
 pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
-/// The priority adjustment for a node that has no rank for a VIP.
-pub(super) const UNRANKED_ADJUSTMENT: &str = "0\n";
 /// The priority before adjustments. It is chosen so that every adjusted priority is in VRRP's range of 1 to 254.
 const BASE_PRIORITY: u8 = 60;
 
@@ -73,42 +70,6 @@ pub(super) fn unicast_sources_in(configuration: &str) -> impl Iterator<Item = Ip
 pub(super) fn with_track_files_in(configuration: &str, from: &VrrpFiles, to: &VrrpFiles) -> String {
     let prefix = |files: &VrrpFiles| format!("file \"{}/", files.directory().display());
     configuration.replace(&prefix(from), &prefix(to))
-}
-
-/// A node's claim to a VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rank {
-    /// The node's position in the VIP's failover order, if it has one. Position 0 is first.
-    InService(Option<usize>),
-    /// The node is leaving service, and lets only the first node in the order take the VIP. If it outranked no node,
-    /// all of them would race for the VIP, and a wrong winner would lose it again a moment later.
-    HandingOver,
-    /// The agent has just started, and its HAProxy may still run an outdated spec.
-    Unconfirmed,
-    /// HAProxy lacks a bind, and the agent cannot ask every peer whether it does better. VRRP may still reach that peer.
-    Incomplete,
-    Drained,
-    /// The node cannot serve, so even a drained node outranks it.
-    Failing,
-}
-
-/// Returns the priority adjustment for `rank`, as file content.
-///
-/// The first four positions have distinct values, so that only one node claims the VIP when its holder fails. Later
-/// positions count as unranked. A node does not preempt an equal priority, so a fault of all nodes moves nothing.
-pub(super) fn rank_adjustment(rank: Rank) -> &'static str {
-    match rank {
-        Rank::InService(Some(0)) => "40\n",
-        Rank::HandingOver => "35\n",
-        Rank::InService(Some(1)) => "30\n",
-        Rank::InService(Some(2)) => "20\n",
-        Rank::InService(Some(3)) => "10\n",
-        Rank::InService(_) => UNRANKED_ADJUSTMENT,
-        Rank::Unconfirmed => "-10\n",
-        Rank::Incomplete => "-25\n",
-        Rank::Drained => "-50\n",
-        Rank::Failing => "-58\n",
-    }
 }
 
 /// Renders `keepalived.conf` for `vips`. Fails if the path of `files` has characters that keepalived cannot parse.
@@ -184,26 +145,17 @@ mod tests {
 
     use hafleet_model::spec::FloatingIp;
 
+    use super::super::rank::Rank;
     use super::*;
 
     #[test]
     fn priorities_stay_in_range_and_favor_healthy_nodes() {
-        let number = |text: &str| text.trim().parse::<i32>().unwrap();
-        let base = i32::from(BASE_PRIORITY);
-        let adjustments = [Some(0), Some(3), Some(4), None]
-            .map(|rank| number(rank_adjustment(Rank::InService(rank))));
-        assert_eq!(adjustments, [40, 10, 0, 0]);
-        let [handing_over, drained, failing] = [Rank::HandingOver, Rank::Drained, Rank::Failing]
-            .map(|rank| number(rank_adjustment(rank)));
-        let standby = number(rank_adjustment(Rank::InService(Some(1))));
-        assert!(standby < handing_over && handing_over < adjustments[0]);
-        let [incomplete, unconfirmed] =
-            [Rank::Incomplete, Rank::Unconfirmed].map(|rank| number(rank_adjustment(rank)));
-        assert!(drained < incomplete && incomplete < unconfirmed && unconfirmed < adjustments[3]);
-        assert!(base + failing >= 1 && failing < drained);
-        assert!(base + adjustments[0] + number(HEALTHY_ADJUSTMENT) <= 254);
+        let healthy: i32 = HEALTHY_ADJUSTMENT.trim().parse().unwrap();
+        let [lowest, highest] =
+            [Rank::Failing, Rank::First].map(|rank| i32::from(BASE_PRIORITY) + rank as i32);
+        assert!(lowest >= 1 && highest + healthy <= 254);
         // Any node with a healthy HAProxy beats even the first-ranked node with an unhealthy one.
-        assert!(base + failing + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);
+        assert!(lowest + healthy > highest);
     }
 
     /// The VRRP version and the VRID must match those of released agents. keepalived ignores advertisements that differ

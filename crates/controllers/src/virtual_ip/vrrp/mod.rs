@@ -1,7 +1,8 @@
 //! Virtual IPs (VIPs) that keepalived moves between nodes with VRRP.
 //!
 //! The [`supervisor`] (`hafleet agent vrrp`) runs keepalived independently of the agent. The agent's [`controller`]
-//! communicates with the supervisor through [`files`]. The [`monitor`] reports VIPs that do not work.
+//! communicates with the supervisor through [`files`], and [`rank`] decides the node's priorities. The [`monitor`]
+//! reports VIPs that do not work.
 
 pub mod controller;
 mod files;
@@ -9,5 +10,6 @@ mod id_conflicts;
 mod keepalived;
 pub mod monitor;
 mod peers;
+mod rank;
 mod runtime_dir;
 pub mod supervisor;

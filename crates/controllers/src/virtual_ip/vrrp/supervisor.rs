@@ -27,9 +27,9 @@ use tokio::time::Instant;
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::id_conflicts::{self, IdConflictDetector};
 use super::keepalived::{
-    HEALTHY_ADJUSTMENT, UNRANKED_ADJUSTMENT, unicast_sources_in, virtual_routers_in,
-    with_track_files_in,
+    HEALTHY_ADJUSTMENT, unicast_sources_in, virtual_routers_in, with_track_files_in,
 };
+use super::rank::Rank;
 use super::runtime_dir::RuntimeDir;
 
 /// The interval at which keepalived's configuration file, the machine's addresses and HAProxy are polled.
@@ -244,17 +244,15 @@ impl Keepalived {
         }
     }
 
-    /// Resets this node's rank for each VIP, unless it is negative. A rank from an earlier run may be stale, and
-    /// could make this node take the VIP from its current holder.
+    /// Resets this node's rank for each VIP, unless it records a drain or a fault. A position from an earlier run may be
+    /// stale, and could make this node take the VIP from its current holder.
     fn reset_ranks(&mut self) {
         // Copy first. The rank on a read-only disk cannot be reset, so it must not be copied later.
         self.copied_ranks.clear();
         self.copy_ranks();
         for address in self.runtime.ranked_addresses() {
-            // A negative adjustment records a drain or a fault.
-            if !self.files.read_rank(address).starts_with('-')
-                && let Err(error) = self.files.write_rank(address, UNRANKED_ADJUSTMENT)
-            {
+            let rank = self.files.read_rank(address).min(Rank::Unranked);
+            if let Err(error) = self.files.write_rank(address, rank) {
                 tracing::warn!(%address, %error, "cannot reset the VRRP priority");
             }
         }
