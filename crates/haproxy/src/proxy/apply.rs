@@ -41,6 +41,33 @@ pub struct ApplyOutcome {
     pub pid: u32,
 }
 
+/// The state in which the last apply has left the active process and the files.
+#[derive(Debug)]
+pub(super) enum LastApply {
+    /// The apply needed no reload, so the process is known to match the applied configuration.
+    InSync,
+    /// The apply started a process, whose state the next plan must query.
+    Reloaded,
+    /// The apply is running, has failed or was cancelled, or it belongs to an earlier agent.
+    Unfinished,
+    /// The process runs this configuration, whose runtime changes are not on disk. Each apply tries again to save them.
+    Unsaved(Box<RenderedConfig>),
+}
+
+impl LastApply {
+    /// Returns whether the process and the files are consistent. Otherwise the next apply must first clean up.
+    pub(super) fn is_complete(&self) -> bool {
+        matches!(self, Self::InSync | Self::Reloaded)
+    }
+
+    pub(super) fn unsaved(&self) -> Option<&RenderedConfig> {
+        match self {
+            Self::Unsaved(rendered) => Some(rendered),
+            _ => None,
+        }
+    }
+}
+
 impl Proxy {
     /// Returns the least disruptive plan for applying `rendered`. First cleans up after any interrupted apply.
     ///
@@ -58,7 +85,7 @@ impl Proxy {
         &mut self,
         rendered: &RenderedConfig,
     ) -> Result<Plan, ApplyError> {
-        if self.needs_recovery {
+        if !self.last_apply.is_complete() {
             self.recover()?;
         }
         self.refresh_service_process().await;
@@ -117,8 +144,7 @@ impl Proxy {
         let (last_applied_to, previous) = last_applied.as_ref()?;
         // The process is known to match `previous` only if it has no unfinished work. It must have no servers that
         // await deletion or are in a slow start, and it must have started with its complete configuration.
-        let is_state_known = self.is_in_sync
-            && !self.needs_recovery
+        let is_state_known = matches!(self.last_apply, LastApply::InSync)
             && current.process == *last_applied_to
             && self.pending_removals.is_empty()
             && current.slow_starts.is_empty()
@@ -153,31 +179,18 @@ impl Proxy {
     /// also has the previous configuration.
     pub async fn execute(
         &mut self,
-        plan: Plan,
-        rendered: &RenderedConfig,
-        revision: Revision,
-    ) -> Result<ApplyOutcome, ApplyError> {
-        // If the apply fails or is cancelled, this flag stays set and makes the next apply clean up.
-        self.needs_recovery = true;
-        let outcome = self.execute_and_clean_up(plan, rendered, revision).await?;
-        self.needs_recovery = self.unsaved.is_some();
-        Ok(outcome)
-    }
-
-    async fn execute_and_clean_up(
-        &mut self,
         mut plan: Plan,
         rendered: &RenderedConfig,
         revision: Revision,
     ) -> Result<ApplyOutcome, ApplyError> {
         let started_at = Instant::now();
         self.record_drift(&plan);
-        self.is_in_sync = false;
+        if self.last_apply.is_complete() {
+            self.last_apply = LastApply::Unfinished;
+        }
         let mut handover = None;
         if plan.change == ApplyMethod::Nothing || plan.change == ApplyMethod::Runtime {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
-            // The process now matches `rendered`, unless the plan was escalated to a reload.
-            self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
         // This is not an `else`, because `apply_at_runtime` returns a reload plan if the runtime change fails.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
@@ -191,6 +204,12 @@ impl Proxy {
         self.prune_manual_states(rendered);
         self.inspector.files().remove_unused_maps(rendered);
         self.inspector.certificates().sweep(rendered);
+        if let LastApply::Unfinished = self.last_apply {
+            self.last_apply = match plan.change {
+                ApplyMethod::Nothing | ApplyMethod::Runtime => LastApply::InSync,
+                ApplyMethod::Reload | ApplyMethod::Start => LastApply::Reloaded,
+            };
+        }
         Ok(ApplyOutcome {
             change: plan.change,
             plan,
@@ -221,7 +240,7 @@ impl Proxy {
         // Clear the state file even after a failure, so that a later start loads no stale state.
         self.clear_server_state();
         let handover = replace_result?;
-        self.unsaved = None;
+        self.last_apply = LastApply::Unfinished;
         // The old process may have had removed servers that still awaited deletion. The new process does not have them.
         self.pending_removals = PendingRemovals::default();
         self.pending_servers.track(carried_state.pending_servers);

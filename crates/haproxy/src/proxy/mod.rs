@@ -89,6 +89,7 @@ pub use verify::VerifyError;
 pub use watchdog::Hang;
 
 use adopt::ActiveProcess;
+use apply::LastApply;
 use exits::ExitHistory;
 use file_drift::FileReads;
 use old_processes::OldProcesses;
@@ -141,8 +142,7 @@ pub struct Proxy {
     pending_servers: PendingServers,
     /// Servers whose host names did not resolve when the active process started.
     unresolved_servers: UnresolvedServers,
-    /// Whether the active process is known to match the applied configuration. Only an apply without a reload sets it.
-    is_in_sync: bool,
+    last_apply: LastApply,
     /// The changes made outside hafleet that the last apply reverted.
     drift: Vec<String>,
     /// When each of the spec's maps and lists was last checked for changes made outside hafleet.
@@ -151,10 +151,6 @@ pub struct Proxy {
     has_taken_over: bool,
     /// The `haproxy.cfg` that the previous agent was applying when it died.
     interrupted_config: Option<String>,
-    /// Whether the next apply must first clean up, because the last apply may have failed or been cancelled.
-    needs_recovery: bool,
-    /// The configuration with the runtime changes that are not on disk. Each apply tries again to save them.
-    unsaved: Option<RenderedConfig>,
     restarts: RestartBackoff,
     /// Limits the reloads for omitted parts. It is separate, because their failures must not delay a restart.
     completions: RestartBackoff,
@@ -226,13 +222,11 @@ impl Proxy {
             pending_removals: PendingRemovals::default(),
             pending_servers: PendingServers::default(),
             unresolved_servers: UnresolvedServers::default(),
-            is_in_sync: false,
+            last_apply: LastApply::Unfinished,
             drift: Vec::new(),
             file_reads: FileReads::default(),
             has_taken_over: false,
             interrupted_config: adopted.interrupted_config,
-            needs_recovery: true,
-            unsaved: None,
             restarts: RestartBackoff::default(),
             completions: RestartBackoff::default(),
             exits: ExitHistory::default(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hafleet_model::Revision;
 
 use super::adopt::ActiveProcess;
+use super::apply::LastApply;
 use super::runtime_apply::is_known_valid;
 use super::{ApplyError, PlanError, Proxy, runtime_state};
 use crate::plan::{self, AppliedConfig, RuntimeState};
@@ -26,7 +27,7 @@ impl Proxy {
         revision: Revision,
     ) -> Result<(), ApplyError> {
         // All candidates and local configurations share one revision, so it does not identify their spec.
-        let is_due = self.needs_recovery && revision != Revision::LOCAL;
+        let is_due = !self.last_apply.is_complete() && revision != Revision::LOCAL;
         let current = self.inspector.live_process();
         let Some(current) = current.filter(|current| is_due && current.revision == Some(revision))
         else {
@@ -48,7 +49,7 @@ impl Proxy {
         sent.map_err(PlanError::from)?;
         // A restart should use these servers too, but not the change that may have made the reload fail.
         if is_known_valid(&current, rendered) {
-            self.unsaved = Some(rendered.clone());
+            self.last_apply = LastApply::Unsaved(Box::new(rendered.clone()));
         }
         let replaced = self.replace_outdated_files(&current, rendered).await;
         // Without this record, a restarted agent would take its own drains for manual ones, and keep them.

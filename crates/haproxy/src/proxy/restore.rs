@@ -212,7 +212,7 @@ impl Proxy {
     /// Returns `saved` with the runtime changes that are not on disk, if there are any. The result still uses the
     /// saved maps, because newer ones may not exist on disk. The next apply updates their entries.
     fn with_unsaved_changes(&self, saved: &LastConfig) -> Option<LastConfig> {
-        let rendered = self.unsaved.as_ref()?;
+        let rendered = self.last_apply.unsaved()?;
         let (prelude, _) = Prelude::split_file(&saved.text)?;
         let mut state = saved.recorded.clone()?;
         state.config = Arc::new(state.config.with_text_of(rendered));
@@ -523,7 +523,7 @@ impl Proxy {
         self.reapply_admin_states(&current).await;
         // The state must describe the file on disk, which may lack the unsaved changes.
         let on_disk = || self.inspector.files().read_config().ok().flatten();
-        if (self.unsaved.is_none() || on_disk().as_deref() == Some(text))
+        if (self.last_apply.unsaved().is_none() || on_disk().as_deref() == Some(text))
             && let Some(revision) = current.revision
             && let Err(error) = self.persist_state(&current, revision, text)
         {

@@ -16,6 +16,7 @@ use hafleet_model::with_causes;
 use tokio::time::Instant;
 
 use super::adopt::ActiveProcess;
+use super::apply::LastApply;
 use super::pending_removals::PendingRemovals;
 use super::resolve_step::resolve_arguments;
 use super::{ApplyError, Proxy, pending_servers, runtime_state};
@@ -92,15 +93,17 @@ impl Proxy {
         };
         let has_state_changed =
             updated.applied != current.applied || updated.revision != current.revision;
-        let needs_saving = has_state_changed || !was_already_on_disk || self.unsaved.is_some();
+        let was_saved = self.last_apply.unsaved().is_none();
+        let needs_saving = has_state_changed || !was_already_on_disk || !was_saved;
         let saved = synced.and_then(|()| match needs_saving {
             true => self.persist_state(&updated, revision, &text),
             false => Ok(()),
         });
         match saved {
-            Ok(()) => self.unsaved = None,
+            Ok(()) => self.last_apply = LastApply::Unfinished,
             Err(error) if is_tolerated(&error) => {
-                if self.unsaved.replace(rendered.clone()).is_none() {
+                self.last_apply = LastApply::Unsaved(Box::new(rendered.clone()));
+                if was_saved {
                     tracing::warn!(error = %with_causes(&error), "cannot save the configuration; applying changes only through the Runtime API");
                 }
                 if has_replaced_file {
