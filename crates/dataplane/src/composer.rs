@@ -46,7 +46,7 @@ pub(crate) struct ComposedConfig {
     /// The machine and HAProxy version that the configuration targets.
     platform: HaproxyPlatform,
     certificates: Arc<InstalledCertificates>,
-    pub(crate) rendered: RenderedConfig,
+    pub(crate) rendered: Arc<RenderedConfig>,
 }
 
 pub(crate) enum ComposeError {
@@ -156,7 +156,10 @@ impl Composer {
 
     /// Renders the configuration for the spec in `document`, and stores it as [`Composer::desired`]. Skips rendering if
     /// no input has changed.
-    pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
+    pub(crate) fn compose(
+        &mut self,
+        document: &Document,
+    ) -> Result<Arc<RenderedConfig>, ComposeError> {
         // Refresh the overrides before any step that can fail. Otherwise `next_expiry` could stay in the past, and
         // would wake the control loop constantly.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
@@ -200,12 +203,17 @@ impl Composer {
                     && desired.manual_states == manual_states
                     && desired.platform == platform
             };
-            if self.desired.as_ref().is_some_and(is_unchanged) {
-                return Ok(());
+            if let Some(desired) = self
+                .desired
+                .as_ref()
+                .filter(|desired| is_unchanged(desired))
+            {
+                return Ok(Arc::clone(&desired.rendered));
             }
             self.desired = None;
             match self.render(&endpoints, None) {
                 Ok((rendered, certificates)) => {
+                    let rendered = Arc::new(rendered);
                     self.desired = Some(ComposedConfig {
                         spec_id: document.revision_id(),
                         secrets,
@@ -217,9 +225,9 @@ impl Composer {
                         manual_states,
                         platform,
                         certificates,
-                        rendered,
+                        rendered: Arc::clone(&rendered),
                     });
-                    return Ok(());
+                    return Ok(rendered);
                 }
                 Err(reason) => self.reject_unrenderable_endpoints(&endpoints, reason)?,
             }

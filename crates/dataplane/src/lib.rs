@@ -18,7 +18,6 @@ mod canary;
 mod certificate_files;
 mod composer;
 pub mod control_loop;
-mod document_wait;
 mod fallback;
 mod local_config;
 mod local_node;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use hafleet_cluster::View;
 use hafleet_model::spec::{Diagnostic, TimeSpan};
 use hafleet_model::{Digest, Header, NodeId, Revision, Spec};
-use tokio::time::Instant;
 
 /// The highest rate of health checks per server that causes no warning.
 const MAX_CHECKS_PER_SECOND: u32 = 100;
@@ -66,8 +65,6 @@ pub(crate) struct ReloadSpread {
     /// The delay, which depends only on the node's ID.
     pub(crate) offset: Duration,
     pub(crate) max_small_fleet: u32,
-    /// The end of the current delay. Further changes do not extend it.
-    until: Option<Instant>,
 }
 
 impl ReloadSpread {
@@ -76,35 +73,25 @@ impl ReloadSpread {
         Self {
             offset: MAX_SPREAD * hash / u32::MAX,
             max_small_fleet: MAX_SMALL_FLEET,
-            until: None,
         }
     }
 
-    /// Returns the time until which the reload from the `running` revision to `desired` waits, if it must wait.
+    /// Returns for how long the reload from the `running` revision to `desired` waits, if it must wait.
     ///
     /// A reload waits only if it keeps the fleet's spec, or advances it by one revision that is not a rollback. A node
     /// that is further behind may have missed a rollback. Candidates and local configurations start and end on time.
-    pub(crate) fn deferred_until(
-        &mut self,
+    pub(crate) fn delay(
+        &self,
         running: Option<Revision>,
         desired: &Header,
         nodes: u32,
-        now: Instant,
-    ) -> Option<Instant> {
+    ) -> Option<Duration> {
         let running = running.filter(|running| *running != Revision::LOCAL)?;
         let is_next = desired
             .parent
             .is_some_and(|parent| parent.revision == running);
         let can_wait = running == desired.id.revision || (is_next && !desired.is_rollback());
-        if !can_wait || nodes <= self.max_small_fleet {
-            return None;
-        }
-        Some(*self.until.get_or_insert(now + self.offset)).filter(|until| *until > now)
-    }
-
-    /// Ends the current delay, because no reload is pending any more.
-    pub(crate) fn reset(&mut self) {
-        self.until = None;
+        (can_wait && nodes > self.max_small_fleet).then_some(self.offset)
     }
 }
 
@@ -174,10 +161,8 @@ backends:
                 fleet_id: None,
                 attachments: Vec::new(),
             };
-            let mut spread = ReloadSpread::new(&"lb1".parse().unwrap());
-            spread
-                .deferred_until(Some(running), &header, nodes, Instant::now())
-                .is_some()
+            let spread = ReloadSpread::new(&"lb1".parse().unwrap());
+            spread.delay(Some(running), &header, nodes).is_some()
         };
         assert!(is_delayed(second, third, "", 33));
         assert!(!is_delayed(second, third, "", 32));

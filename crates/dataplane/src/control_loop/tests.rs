@@ -61,7 +61,7 @@ async fn health_changes_start_a_round_without_the_timer() {
             }
         });
         if health_changed.await.is_ok() {
-            detected.push(control_loop.check_health().await.health);
+            detected.push(control_loop.check_health().await);
         }
     }
 
@@ -107,7 +107,7 @@ async fn change_coinciding_with_timer_is_not_lost() {
 
     // The timer round must either apply this change or leave it pending. A timer round that applies a change also
     // updates `last_drift_check`, so the test compares that timestamp.
-    control_loop.overrides.mark_changed();
+    control_loop.inputs.overrides.mark_changed();
     let previous_drift_check = control_loop.last_drift_check;
     control_loop.reconcile(Activation::Timer).await;
     let was_handled = control_loop.last_drift_check != previous_drift_check;
@@ -163,7 +163,7 @@ fn canary_overrides(patch: SpecPatch, server: &str) -> String {
 async fn canary_that_rejects_its_candidate_follows_drains() {
     let (mut control_loop, directory) = control_loop().await;
     control_loop.reconcile(Activation::Start).await;
-    let spec = control_loop.spec.borrow().clone().unwrap();
+    let spec = control_loop.inputs.spec.borrow().clone().unwrap();
     let edit = |keyword| {
         SpecPatch::between(
             spec.body(),
@@ -225,7 +225,7 @@ async fn spread_delays_a_reload_but_no_restart_or_requested_reload() {
     control_loop.reload_spread.max_small_fleet = 0;
     control_loop.reload_spread.offset = Duration::from_secs(600);
     let started = control_loop.reconcile(Activation::Start).await;
-    let spec = control_loop.spec.borrow().clone().unwrap();
+    let spec = control_loop.inputs.spec.borrow().clone().unwrap();
     let change = async |control_loop: &mut DataPlaneLoop, timeout: &str| {
         let text = spec.body().replace("client 5s", timeout);
         cluster::write(&control_loop.cluster, DocumentKind::Spec, &text).await;
@@ -234,7 +234,7 @@ async fn spread_delays_a_reload_but_no_restart_or_requested_reload() {
 
     let delayed = change(&mut control_loop, "client 6s").await;
     let still_delayed = control_loop.reconcile(Activation::Change).await;
-    control_loop.reloads.request();
+    control_loop.reporter.reloads.request();
     let mut requested = control_loop.reconcile(Activation::Change).await;
     // The transfer of stick tables may still delay the reload a little.
     if let Outcome::Deferred { until, .. } = requested {
