@@ -49,59 +49,52 @@ fn wait_symptom(fleet: &Fleet, id: &str, subject: &str, symptom: &str) {
     });
 }
 
+/// A node's report has room for about five degraded backends.
 #[test]
 #[ignore = "needs root"]
-fn status_reports_ejection_retries_and_fail_open() {
-    let backends = |check_path| {
-        [
-            backend("everywhere", 8091, "/up", EJECTION),
-            backend("one-node", 8092, "/up", EJECTION),
-            backend("retried", 8091, "/up", "retries: {budget: 100}"),
-            backend("missing", 8093, "/up", EJECTION),
-            backend("open", 8090, check_path, "resilient: true"),
-            "  - {name: dead, resilient: true, health_check: {type: tcp}, servers: [{name: s1, address: 127.0.0.1, port: 1}]}\n".to_owned(),
-        ]
-        .concat()
-    };
-    let routing = "default_backend: open, routes: [{share: 20, backend: everywhere}, {share: 25, backend: one-node}, \
-                   {share: 33, backend: retried}, {share: 50, backend: missing}]";
-    let fleet = start_fleet(2, &spec(routing, &backends("/up")));
+fn status_reports_ejection_retries_and_4xx() {
+    let backends = [
+        backend("everywhere", 8091, "/up", EJECTION),
+        backend("one-node", 8092, "/up", EJECTION),
+        backend("retried", 8091, "/up", "retries: {budget: 100}"),
+        backend("missing", 8093, "/up", EJECTION),
+    ];
+    let routing = "default_backend: missing, routes: [{share: 25, backend: everywhere}, \
+                   {share: 33, backend: one-node}, {share: 50, backend: retried}]";
+    let fleet = start_fleet(2, &spec(routing, &backends.concat()));
     let _load = start_load(&fleet, &[1, 2]);
-    fleet
-        .client()
-        .apply(&spec(routing, &backends("/down")), &[])
-        .expect_code(0);
-    for (id, subject, symptom) in [
+    for (subject, symptom) in [
         (
-            "server-failing",
             "everywhere",
             "second has been ejected on all load balancers",
         ),
-        (
-            "server-failing",
-            "one-node",
-            "second has been ejected on n2 only",
-        ),
-        (
-            "server-failing",
-            "retried",
-            "second needs retries on all load balancers",
-        ),
-        (
-            "backend-down-failing-open",
-            "open",
-            "failing open on all load balancers",
-        ),
-        ("server-failing", "missing", "second returns far more 4xx"),
-        ("backend-down", "dead", "no server up"),
+        ("one-node", "second has been ejected on n2 only"),
+        ("retried", "second needs retries on all load balancers"),
+        ("missing", "second returns far more 4xx"),
     ] {
-        wait_symptom(&fleet, id, subject, symptom);
+        wait_symptom(&fleet, "server-failing", subject, symptom);
     }
     for problem in problems_seen_by(&fleet, "ada").unwrap() {
-        assert!(
-            !["server-down", "lb-differs"].contains(&&*problem.id),
-            "{problem:?}"
-        );
+        let is_about_checks = ["server-down", "lb-differs"].contains(&&*problem.id);
+        assert!(!is_about_checks, "{problem:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_reports_fail_open_only_if_requests_are_served() {
+    let spec = |check_path| {
+        let dead = "  - {name: dead, resilient: true, health_check: {type: tcp}, servers: [127.0.0.1:1]}\n";
+        let open = backend("open", 8090, check_path, "resilient: true");
+        spec("default_backend: open", &(open + dead))
+    };
+    let fleet = start_fleet(2, &spec("/up"));
+    let _load = start_load(&fleet, &[1, 2]);
+    fleet.client().apply(&spec("/down"), &[]).expect_code(0);
+    let symptom = "failing open on all load balancers";
+    wait_symptom(&fleet, "backend-down-failing-open", "open", symptom);
+    wait_symptom(&fleet, "backend-down", "dead", "no server up");
+    for problem in problems_seen_by(&fleet, "ada").unwrap() {
         let is_critical = problem.level() == Level::Critical;
         assert!(!is_critical || problem.subject != "open", "{problem:?}");
     }
