@@ -1,15 +1,15 @@
 //! Brings HAProxy as close to the desired configuration as possible.
 //!
-//! A round first restarts a stopped HAProxy with its last configuration. It then makes these attempts in order, and the
-//! first that succeeds or [must wait](super::wait) ends the round:
+//! A round first restarts a stopped HAProxy with its last configuration, without any wait. It then makes these attempts
+//! in order, and the first that succeeds or [must wait](super::wait) ends the round:
 //!
 //! 1. **The desired spec.** A rejected spec is retried after a backoff, or as soon as the secrets or HAProxy's health
 //!    change or a reload is requested. It counts as failed until a retry succeeds, or until another spec is desired.
 //! 2. **The running spec**, if it is a different one, with the newest endpoints, overrides and certificates.
-//! 3. **The running choice of certificates**, with everything else, if that needs no reload.
+//! 3. **The running spec and selection of certificates**, with the newest endpoints and overrides, if that needs no reload.
 //! 4. **Runtime steps only:** the content of certificates, and the state of servers, maintenance and lists.
 //!
-//! If the endpoints cause 1 or 2 to fail, that attempt is repeated with earlier endpoints.
+//! If the endpoints cause 1 or 2 to fail, that attempt is repeated with the last applied endpoints, or with earlier ones.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

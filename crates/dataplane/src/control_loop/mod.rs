@@ -1,8 +1,8 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 //!
 //! 1. A change of the [`inputs`] or of HAProxy's [`health`] starts a *round*, and so does a timer, every second.
-//! 2. If the timer or the health started the round, it only checks HAProxy's health, unless HAProxy is down or an apply
-//!    is due. One is due every 10 s, to revert *drift*: changes that were made to HAProxy outside hafleet.
+//! 2. A round that the timer or the health has started applies the spec only if HAProxy is down or an apply is due.
+//!    One is due every 10 s, to revert *drift*: changes that were made to HAProxy outside hafleet.
 //! 3. The desired spec is the node's *local configuration*, which an operator has set for this node only, or else the
 //!    candidate of which the node is a canary, or else the fleet's spec. The first two are *substitutes*.
 //! 4. The round makes an ordered list of [`attempts`], each of which may have to [`wait`].

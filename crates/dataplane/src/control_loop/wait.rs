@@ -2,12 +2,12 @@
 //!
 //! | Step | Waits while | For at most |
 //! |---|---|---|
-//! | Rendering | The node has no revision of a document that a peer has | 4 s |
+//! | Rendering | The node entirely lacks a document that a peer has | 4 s |
 //! | Rendering a new spec | A backend has no servers, and one of its sources has no record yet | 4 s |
-//! | Decrypting the secrets | No peer has sent the key yet. Afterwards, the attempt fails | 10 s |
+//! | Decrypting the secrets | No peer has sent the key yet | 10 s, after which the attempt fails |
 //! | Changing a running HAProxy | The agent has just started, and its documents may be old | 4 s, or 12 s if a peer has newer ones |
 //! | A routine reload | It is not this node's turn, in a fleet of over 32 load balancers | 3 s |
-//! | A reload or start | The last reload was recent. Replacing a candidate awaits only the transfer of stick tables | The reload interval |
+//! | A reload or start | The last reload was recent | The reload interval; if it replaces a candidate, the stick table transfer |
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,15 +1,14 @@
 //! Decides this node's *rank* for a VIP, which sets its VRRP priority. This module performs no I/O.
 //!
-//! A holder that is drained or lacks servers first offers the VIP to its successor alone, for 3 s, if that node is in
-//! service. At all other times, the rank is the lowest of four limits, and a limit without current evidence is the
-//! previous rank:
+//! A holder that is drained or lacks servers is `HandingOver` for 3 s if its successor is in service, so that only that
+//! node outranks it. At all other times, the rank is the lowest of four limits:
 //!
-//! 1. **Health.** A node that cannot serve is `Failing`. A standby is also `Failing` while it is suspect, and at most
-//!    `Unconfirmed` until it has checked its servers. For a holder, neither of these doubts is evidence.
-//! 2. **Drain.** A drained node is `Drained`. A restarted agent has no evidence until its overrides are current.
-//! 3. **Binds.** A node that lacks a bind is `Incomplete` if it cannot compare itself with every peer.
-//! 4. **Position** in the failover order. It changes only while 1 and 2 have evidence and the order is settled, as it is
-//!    with exactly one known holder. Otherwise this limit is the previous rank, but at least `Unranked`.
+//! 1. **Health.** A node that cannot serve is `Failing`. A standby is also `Failing` while a peer may be doing better,
+//!    and at most `Unconfirmed` until it has checked its servers. In any other doubt, the limit is the previous rank.
+//! 2. **Drain.** A drained node is `Drained`. Until a restarted agent's overrides are current, it is the previous rank.
+//! 3. **Binds.** A node that lacks a bind is `Incomplete` while a peer that had all of its own is unreachable.
+//! 4. **Position** in the failover order. While 1 or 2 is in doubt, or the VIP does not have exactly one known holder,
+//!    the limit is the previous rank, but at least `Unranked`.
 
 use std::time::Duration;
 
