@@ -99,6 +99,19 @@ $(TOOLS)/kubernetes/.complete: scripts/install-kubernetes
 	@$< $(dir $@)
 	@touch $@
 
+.PHONY: test-apps
+test-apps: test-deps build-without-ec2 $(TOOLS)/apps/.complete $(TOOLS)/proxies/.complete ## use third-party applications through a fleet and through Caddy; needs root and micromamba. Options: ONLY="git-push webdav", FROM=revision, GRACE=30
+	@scripts/install-missing etcdctl:etcd-client
+	@$(MAKE) --no-print-directory haproxy-versions VERSIONS=3.4
+	haproxy=$$(PATH="$$PATH:/usr/sbin" type -P haproxy); $(if $(FROM),previous=$$(scripts/build-revision $(FROM));) \
+	  $(TOOLS)/apps/venv/bin/python -B tests/apps/run.py --logs $(TARGET_DIR)/apps $(if $(FROM),--long "$$previous" "$$haproxy") \
+	  --short $(HAFLEET_WITHOUT_EC2) "$$haproxy" --short $(HAFLEET_WITHOUT_EC2) $(TOOLS)/haproxy/3.4/bin/haproxy --caddy \
+	  $(if $(GRACE),--grace $(GRACE)) $(if $(ONLY),--only $(ONLY))
+
+$(TOOLS)/apps/.complete: scripts/install-apps tests/apps/requirements.txt
+	@$< $(dir $@) tests/apps/requirements.txt
+	@touch $@
+
 .PHONY: lint
 lint: format lint-workspace lint-build-reuse lint-modules lint-apart lint-workflows ## check formatting, and lint all code
 
