@@ -63,7 +63,7 @@ pub enum Failure {
     NoIntermediateCa(String),
     /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
-    Outdated(String),
+    AgentTooOld(String),
     /// The caller has a temporary certificate, and the call would extend the caller's access. The string states the
     /// restriction, such as "cannot be renewed".
     #[error(
@@ -291,7 +291,7 @@ impl From<Failure> for Status {
             | Failure::UnknownToken(_)
             | Failure::UnknownRevocations(_) => Code::NotFound,
             Failure::NoIntermediateCa(_)
-            | Failure::Outdated(_)
+            | Failure::AgentTooOld(_)
             | Failure::NoDashboard(_)
             | Failure::NotRenewable { .. }
             | Failure::TemporaryCertificate(_)

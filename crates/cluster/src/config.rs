@@ -55,7 +55,7 @@ pub struct ClusterConfig {
     pub seeds: Vec<String>,
     pub timing: Timing,
     /// How long a removed node is remembered. The same limit applies to the stored member list: at startup, a node
-    /// treats that list as outdated if the node has not seen any other member for this long.
+    /// treats that list as expired if the node has not seen any other member for this long.
     pub member_retention: Duration,
     /// Reads the set of removed nodes from the overrides. If it returns `None`, the previous set remains in effect.
     pub parse_removed: RemovedNodesParser,

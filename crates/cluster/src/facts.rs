@@ -51,7 +51,7 @@ const CLAIM: &str = "claim";
 const APPLY: &str = "apply";
 const LOCAL_CONFIGURATION: &str = "own_configuration";
 const CANARY: &str = "tries";
-const OUTDATED_SUBSTITUTE: &str = "outdated";
+const SUPERSEDED_SUBSTITUTE: &str = "outdated";
 const ENDPOINTS: &str = "endpoints";
 const DATA_PLANE: &str = "data_plane";
 const DEGRADED_BACKENDS: &str = "backends";
@@ -170,7 +170,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         apply: ApplyState::default(),
         local_config: None,
         canary: None,
-        outdated_substitute: None,
+        superseded_substitute: None,
         supports_rollouts: false,
         endpoints: EndpointsState::default(),
         data_plane: DataPlane::default(),
@@ -286,8 +286,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
             report.join_address.map(|address| address.to_string()),
         ),
         (
-            OUTDATED_SUBSTITUTE,
-            report.outdated_substitute.map(|digest| digest.to_string()),
+            SUPERSEDED_SUBSTITUTE,
+            report
+                .superseded_substitute
+                .map(|digest| digest.to_string()),
         ),
         (LEFT, encode_flag(facts.has_left)),
         (GONE, Some(encode_gone(&facts.gone))),
@@ -408,7 +410,7 @@ pub(crate) fn from_gossip<'a>(
                 report.supports_rollouts = true;
                 report.canary = from_json(key, value)?;
             }
-            OUTDATED_SUBSTITUTE => report.outdated_substitute = parse_optional(key, value)?,
+            SUPERSEDED_SUBSTITUTE => report.superseded_substitute = parse_optional(key, value)?,
             ENDPOINTS => report.endpoints = from_json(key, value)?,
             DATA_PLANE => report.data_plane = from_json(key, value)?,
             DEGRADED_BACKENDS => report.degraded_backends = from_json(key, value)?,

@@ -114,7 +114,7 @@ fn full_facts() -> Facts {
             leader: NodeId::new("lb2").unwrap(),
             ahead_s: -7_200,
         }),
-        outdated_substitute: Some(Digest::of(b"candidate")),
+        superseded_substitute: Some(Digest::of(b"candidate")),
         statsd_error: Some("stats:8125: no such name".into()),
         otlp_error: Some("http://otel:4317: no response".into()),
         degraded_backends: DegradedBackends {

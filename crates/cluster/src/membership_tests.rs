@@ -167,7 +167,7 @@ fn fleet_with_retired_seeds_recovers_from_a_long_shutdown() {
 }
 
 #[test]
-fn outdated_member_list_stays_distrusted_after_a_restart() {
+fn expired_member_list_stays_distrusted_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut peers = [peer_facts("a", 3, None), peer_facts("b", 4, None)];
     peers[0].admitted.insert(id("me"));

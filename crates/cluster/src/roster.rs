@@ -109,7 +109,7 @@ pub(crate) struct Roster {
     establishment: Establishment,
     /// Whether the stored members may no longer describe the fleet, because none had been seen for `member_retention`
     /// when this agent started. The node then acts as if it had never joined.
-    is_outdated: bool,
+    is_expired: bool,
     /// See [`Self::confirm_members`].
     is_confirmed: bool,
 }
@@ -127,7 +127,7 @@ impl Roster {
             .map(|member| (member.report.id.clone(), member))
             .collect();
         let now_ms = clock.now_ms();
-        let is_outdated = !stored_members.is_empty()
+        let is_expired = !stored_members.is_empty()
             && stored_members
                 .values()
                 .all(|member| is_older_than(member.last_seen_ms, retention, now_ms));
@@ -140,12 +140,12 @@ impl Roster {
             stored_members,
             last_live_at_ms: BTreeMap::new(),
             establishment,
-            is_outdated,
+            is_expired,
             is_confirmed: false,
         })
     }
 
-    /// Trusts an outdated member list again once all members are live. The whole fleet was switched off in that case,
+    /// Trusts an expired member list again once all members are live. The whole fleet was switched off in that case,
     /// or the wall clock has jumped, and there may be no established leader to admit this node. If this node
     /// `is_removed`, the fleet has instead continued without it.
     pub(crate) fn confirm_members(
@@ -169,7 +169,7 @@ impl Roster {
     }
 
     fn is_trusted(&self) -> bool {
-        !self.is_outdated || self.is_confirmed
+        !self.is_expired || self.is_confirmed
     }
 
     pub(crate) fn is_founding(&self) -> bool {
@@ -182,7 +182,7 @@ impl Roster {
     ) -> Result<(), StoreError> {
         self.storage.set_establishment(establishment)?;
         self.establishment = establishment;
-        self.is_outdated = false;
+        self.is_expired = false;
         Ok(())
     }
 
@@ -308,7 +308,7 @@ impl Roster {
         removed: &BTreeSet<NodeId>,
     ) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
-        // A distrusted list keeps its age, so that it is still outdated after a restart.
+        // A distrusted list keeps its age, so that it is still expired after a restart.
         let stored_times = self.stored_members.values().map(|known| known.last_seen_ms);
         let list_time_ms = match self.is_trusted() {
             true => now_ms,
@@ -510,7 +510,7 @@ mod tests {
             "the address is retained in case the node returns"
         );
         roster.persist(&BTreeMap::new(), &removed).unwrap();
-        assert!(load(&store).is_outdated, "an empty list would be trusted");
+        assert!(load(&store).is_expired, "an empty list would be trusted");
         // Once the list is trusted, the removed member is deleted, because its retention period has already passed.
         roster.set_establishment(Establishment::Confirmed).unwrap();
         roster.persist(&BTreeMap::new(), &removed).unwrap();
@@ -518,14 +518,14 @@ mod tests {
     }
 
     #[test]
-    fn outdated_member_list_makes_the_node_unestablished() {
+    fn expired_member_list_makes_the_node_unestablished() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
         load(&store)
             .set_establishment(Establishment::Confirmed)
             .unwrap();
-        // An empty member list is never outdated.
+        // An empty member list is never expired.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());

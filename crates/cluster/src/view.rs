@@ -540,8 +540,8 @@ impl PeerObservation {
         let liveness = self.liveness();
         // A peer that returns is connected before its new report arrives. The old report must not attract clients.
         let is_silent = !self.is_alive_in_gossip && !self.has_recent_heartbeat;
-        let is_outdated = self.is_connected() && (is_silent || self.may_have_exited);
-        if is_outdated && self.report.server_reach == ServerReach::Adequate {
+        let is_unconfirmed = self.is_connected() && (is_silent || self.may_have_exited);
+        if is_unconfirmed && self.report.server_reach == ServerReach::Adequate {
             Arc::make_mut(&mut self.report).server_reach = ServerReach::Pending;
         }
         Member {

@@ -19,7 +19,7 @@ use hafleet_model::spec::{
     SpecPermission, Team,
 };
 use hafleet_model::{Endpoints, Spec, with_causes};
-use hafleet_state::{Features, outdated_specs};
+use hafleet_state::{Features, superseded_specs};
 
 use crate::lockout::LockoutGuard;
 use crate::renderer::Renderer;
@@ -196,10 +196,10 @@ impl Renderer {
     }
 
     /// Returns the specs of the nodes that cannot move to a newer one, omitting those that this node cannot render.
-    pub fn outdated(&self) -> impl Iterator<Item = RenderedSpec> {
-        let specs = outdated_specs(&self.fleet.view()).into_iter();
+    pub fn superseded(&self) -> impl Iterator<Item = RenderedSpec> {
+        let specs = superseded_specs(&self.fleet.view()).into_iter();
         specs.filter_map(|spec| {
-            self.read(&self.fleet.outdated_text(spec)?, SpecOrigin::Stored)
+            self.read(&self.fleet.superseded_text(spec)?, SpecOrigin::Stored)
                 .ok()
         })
     }

@@ -26,17 +26,17 @@ pub(crate) struct Specs {
     pub(crate) committed: Spec,
     /// The proposed specs and a rollout's candidate.
     pub(crate) upcoming: Vec<Spec>,
-    pub(crate) outdated: OutdatedSpecs,
+    pub(crate) superseded: SupersededSpecs,
 }
 
 /// The superseded specs that some nodes may still run.
 #[derive(Debug, Default)]
-pub(crate) struct OutdatedSpecs {
+pub(crate) struct SupersededSpecs {
     specs: Vec<Spec>,
     sources: BTreeSet<SourceId>,
 }
 
-impl OutdatedSpecs {
+impl SupersededSpecs {
     pub(crate) fn new(specs: Vec<Spec>) -> Self {
         let sources = specs.iter().flat_map(SourceId::of_backends).collect();
         Self { specs, sources }
@@ -146,7 +146,7 @@ pub(crate) fn discovered_backends<'a>(
     let is_usable = |service: &&Service| skipped.iter().all(|item| item.service != service.name);
     let usable = services.iter().filter(is_usable);
     backends.extend(usable.filter_map(|service| service_backend(spec, service, fleet)));
-    if specs.upcoming.is_empty() && specs.outdated.specs.is_empty() {
+    if specs.upcoming.is_empty() && specs.superseded.specs.is_empty() {
         return backends;
     }
 
@@ -155,7 +155,7 @@ pub(crate) fn discovered_backends<'a>(
         .iter()
         .flat_map(DiscoveredBackend::source_ids)
         .collect();
-    let others = specs.upcoming.iter().chain(&specs.outdated.specs);
+    let others = specs.upcoming.iter().chain(&specs.superseded.specs);
     for (other, number) in others.zip(2..) {
         for mut backend in spec_backends(other, fleet) {
             let id_count = ids.len();

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::bindings::{OutdatedSpecs, Specs};
+use crate::bindings::{Specs, SupersededSpecs};
 use crate::checks::Checks;
 use crate::evaluation::{BackendState, Evaluation, Inputs};
 use crate::evaluator::Evaluator;
@@ -90,11 +90,11 @@ impl Engine {
         self.wakeup.notify_one();
     }
 
-    /// Sets the `upcoming` specs, which may replace the fleet's spec, and the `outdated` ones that nodes may still run.
+    /// Sets the `upcoming` specs, which may replace the fleet's spec, and the `superseded` ones that nodes may still run.
     /// Their sources are read too.
-    pub fn set_other_specs(&mut self, upcoming: Vec<Spec>, outdated: Vec<Spec>) {
+    pub fn set_other_specs(&mut self, upcoming: Vec<Spec>, superseded: Vec<Spec>) {
         self.specs.upcoming = upcoming;
-        self.specs.outdated = OutdatedSpecs::new(outdated);
+        self.specs.superseded = SupersededSpecs::new(superseded);
         self.wakeup.notify_one();
     }
 

@@ -106,7 +106,7 @@ fn rollback_to_a_wrong_source_keeps_the_servers_that_are_in_service() {
 }
 
 #[test]
-fn restarted_source_of_an_outdated_spec_is_guarded() {
+fn restarted_source_of_a_superseded_spec_is_guarded() {
     for (was_wrong_before, is_rolled_back) in [(false, false), (true, false), (false, true)] {
         let mut leader = Leader::new(CHECKED);
         leader.list(&[1, 2]);
@@ -118,7 +118,7 @@ fn restarted_source_of_an_outdated_spec_is_guarded() {
         assert_eq!(leader.list(&[7]), "s7");
 
         // The new leader learns that a node still runs the first spec.
-        leader.outdated_specs = vec![load(CHECKED)];
+        leader.superseded_specs = vec![load(CHECKED)];
         if is_rolled_back {
             leader.other_specs = vec![load(CHECKED)];
         }

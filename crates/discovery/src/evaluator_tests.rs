@@ -15,7 +15,7 @@ use hafleet_model::{AgentPorts, Spec, spec};
 use tokio::time::Instant;
 
 use super::*;
-use crate::bindings::{OutdatedSpecs, Specs};
+use crate::bindings::{Specs, SupersededSpecs};
 use crate::checks::Checks;
 use crate::mapping;
 use crate::response::{
@@ -73,7 +73,7 @@ fn failure() -> Result<SourceResponse, SourceError> {
 struct Leader {
     spec: Spec,
     other_specs: Vec<Spec>,
-    outdated_specs: Vec<Spec>,
+    superseded_specs: Vec<Spec>,
     agents: AgentPorts,
     checks: Checks,
     has_quorum: bool,
@@ -88,7 +88,7 @@ impl Leader {
         Self {
             spec: spec::load(text).unwrap().spec,
             other_specs: Vec::new(),
-            outdated_specs: Vec::new(),
+            superseded_specs: Vec::new(),
             agents: AgentPorts::default(),
             checks: Checks::new(),
             has_quorum: true,
@@ -152,7 +152,7 @@ impl Leader {
         Specs {
             committed: self.spec.clone(),
             upcoming: self.other_specs.clone(),
-            outdated: OutdatedSpecs::new(self.outdated_specs.clone()),
+            superseded: SupersededSpecs::new(self.superseded_specs.clone()),
         }
     }
 

@@ -109,7 +109,7 @@ impl<'a> ListingContext<'a> {
             (None, None) if error.is_some() || binding.query == Query::Docker => Knowledge::Failed,
             (None, None) => Knowledge::Pending,
         };
-        let was_unused = was_remembered && !self.inputs.specs.outdated.has_source(&binding.id);
+        let was_unused = was_remembered && !self.inputs.specs.superseded.has_source(&binding.id);
         let unguarded = match was_unused {
             true => &addresses(&last_listed) - &self.inherited_addresses(),
             false => BTreeSet::new(),

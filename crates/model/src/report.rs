@@ -110,8 +110,9 @@ pub struct NodeReport {
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
     /// The digest of a candidate or local configuration that the node keeps running, because it rejects its desired spec.
+    #[serde(rename = "outdated_substitute")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outdated_substitute: Option<Digest>,
+    pub superseded_substitute: Option<Digest>,
     #[serde(rename = "knows_rollouts", default)]
     pub supports_rollouts: bool,
     pub endpoints: EndpointsState,

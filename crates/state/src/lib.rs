@@ -42,7 +42,7 @@ pub use documents::secrets::{SealedSecrets, SecretStore};
 pub use documents::spec::SpecCache;
 pub use documents::timed::Timed;
 pub use features::Features;
-pub use fleet::{Fleet, OutdatedSpec, Substitutes, outdated_specs, store_failure};
+pub use fleet::{Fleet, Substitutes, SupersededSpec, store_failure, superseded_specs};
 pub use leader_task::{LeaderLoop, LeaderTask, leader_term};
 pub use peers::{PartialResultError, Peer, PeerCallError};
 pub use permits::{Permit, Permits, parse_with_timeout};

@@ -201,10 +201,12 @@ async fn ready(State(state): State<Arc<HttpState>>, uri: Uri) -> Response {
             )
         };
         // A suspicion alone moves no clients.
-        return match report
-            .serving_fault()
-            .filter(|fault| !matches!(fault, ServingFault::Suspect | ServingFault::Outdated))
-        {
+        return match report.serving_fault().filter(|fault| {
+            !matches!(
+                fault,
+                ServingFault::Suspect | ServingFault::LacksDescriptors
+            )
+        }) {
             Some(fault) => unready(&fault.to_string()),
             None if is_drained && !is_needed() => unready("this node is drained"),
             None => "ready\n".into_response(),

@@ -209,7 +209,7 @@ impl SpecWriter {
                 )
             }
             Err(Failure::InvalidArgument { problem, .. }) => problem,
-            Err(failure @ (Failure::UnknownRevision(_) | Failure::Outdated(_))) => {
+            Err(failure @ (Failure::UnknownRevision(_) | Failure::AgentTooOld(_))) => {
                 failure.to_string()
             }
             result => return result,

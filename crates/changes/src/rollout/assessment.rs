@@ -398,7 +398,7 @@ fn has_stalled(report: &NodeReport, revision: Revision, elapsed: Duration) -> bo
     let is_overdue = elapsed > ANALYSIS_TIMEOUT + STALL_TIMEOUT;
     let is_down = report.data_plane.health == DataPlaneHealth::Down;
     // A node with an outdated report may have received clients since it finished.
-    report.is_outdated() || (is_unfinished && (is_overdue || is_down))
+    report.lacks_descriptors() || (is_unfinished && (is_overdue || is_down))
 }
 
 /// Combines the nodes' traffic analyses of `revision`. [`combine`] describes `is_exempt`.
@@ -471,7 +471,7 @@ fn assess_progress(view: &View, revision: Revision, depth: Depth) -> Option<Asse
         match apply {
             _ if apply.running() >= Some(revision) => {}
             // Such an agent fails to apply any spec, which is no reason to revert this one.
-            _ if depth == Depth::Traffic && report.is_outdated() => {
+            _ if depth == Depth::Traffic && report.lacks_descriptors() => {
                 let reason = format!("waiting for {id}, whose agent lacks file descriptors");
                 pending = Some(Assessment::Pending(reason));
             }

@@ -23,7 +23,7 @@ impl CertificateUsage {
     pub(crate) fn new(renderer: &Renderer) -> Self {
         let mut specs: Vec<_> = renderer.all_current().collect();
         let is_complete = specs.len() > usize::from(renderer.fleet.rollout().is_some());
-        specs.extend(renderer.outdated());
+        specs.extend(renderer.superseded());
         let configurations = specs.into_iter().map(|current| Configuration {
             certificates: renderer.inspector.certificates_for(&current.spec),
             current,

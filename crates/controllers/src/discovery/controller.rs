@@ -18,8 +18,8 @@ use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{AgentPorts, Digest, Document, DocumentKind, Endpoints, Header, NodeId, Term};
 use hafleet_state::{
-    Fleet, LeaderTask, Outcome, OutdatedSpec, Schedule, now_ms, outdated_specs,
-    revert_services_missing_certs, wait_until, watch_for,
+    Fleet, LeaderTask, Outcome, Schedule, SupersededSpec, now_ms, revert_services_missing_certs,
+    superseded_specs, wait_until, watch_for,
 };
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -339,7 +339,7 @@ struct MembershipSnapshot {
     members: BTreeSet<NodeId>,
     /// The ports on which the members' agents listen.
     agents: AgentPorts,
-    outdated_specs: BTreeSet<OutdatedSpec>,
+    superseded_specs: BTreeSet<SupersededSpec>,
     /// Changes when this node receives endpoints from a losing fork, which the leader must merge.
     endpoint_conflicts: Option<Digest>,
 }
@@ -351,7 +351,7 @@ impl MembershipSnapshot {
         Self {
             members: members.collect(),
             agents: agent_ports(view),
-            outdated_specs: outdated_specs(view),
+            superseded_specs: superseded_specs(view),
             endpoint_conflicts: conflicts
                 .and_then(|digests| digests.get(&DocumentKind::Endpoints).copied()),
         }

@@ -9,7 +9,7 @@ use hafleet_cluster::View;
 use hafleet_model::endpoints::SourceId;
 use hafleet_model::report::ApplyState;
 use hafleet_model::{NodeId, Revision, Spec};
-use hafleet_state::{OutdatedSpec, outdated_specs};
+use hafleet_state::{SupersededSpec, superseded_specs};
 
 /// Each retained spec must be parsed.
 const MAX_RETAINED: usize = 4;
@@ -19,7 +19,7 @@ pub(super) struct RunningSpecs {
     newest: Option<Revision>,
     newest_sources: BTreeSet<SourceId>,
     /// The specs to keep until every node has applied or rejected `newest`.
-    retained: BTreeSet<OutdatedSpec>,
+    retained: BTreeSet<SupersededSpec>,
     /// The nodes whose last result was a rejection.
     rejecting: BTreeSet<NodeId>,
     was_settled: bool,
@@ -30,13 +30,14 @@ impl RunningSpecs {
     pub(super) fn set_newest(&mut self, revision: Revision, spec: &Spec) {
         let sources: BTreeSet<_> = SourceId::of_backends(spec).collect();
         if !self.newest_sources.is_subset(&sources) {
-            self.retained.extend(self.newest.map(OutdatedSpec::Stored));
+            self.retained
+                .extend(self.newest.map(SupersededSpec::Stored));
         }
         (self.newest, self.newest_sources) = (Some(revision), sources);
     }
 
     /// Returns the superseded specs whose sources must run.
-    pub(super) fn update(&mut self, view: &View) -> BTreeSet<OutdatedSpec> {
+    pub(super) fn update(&mut self, view: &View) -> BTreeSet<SupersededSpec> {
         let reports = view.members.iter().map(|member| &member.report);
         let rejecting = reports.filter(|report| match report.apply {
             ApplyState::Failed { .. } => true,
@@ -54,7 +55,7 @@ impl RunningSpecs {
         while self.retained.len() > MAX_RETAINED {
             self.retained.pop_last();
         }
-        self.retained.extend(outdated_specs(view));
+        self.retained.extend(superseded_specs(view));
         self.retained.clone()
     }
 

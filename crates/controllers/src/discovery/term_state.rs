@@ -10,7 +10,7 @@ use hafleet_discovery::{BackendState, Engine, SourceFactory, Status, kubernetes}
 use hafleet_haproxy::elb;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Document, Endpoints, NodeId, RevisionId, Term};
-use hafleet_state::{Fleet, OutdatedSpec};
+use hafleet_state::{Fleet, SupersededSpec};
 
 use super::requests::ApprovalError;
 use super::running_specs::RunningSpecs;
@@ -26,7 +26,7 @@ struct OtherSpecs {
     candidate: Option<String>,
     proposed: Vec<Arc<LoadedSpec>>,
     /// The superseded specs that nodes may still run.
-    outdated: BTreeSet<OutdatedSpec>,
+    superseded: BTreeSet<SupersededSpec>,
 }
 
 impl OtherSpecs {
@@ -34,22 +34,22 @@ impl OtherSpecs {
         let proposed = self.proposed.iter().map(Arc::as_ptr);
         proposed.eq(other.proposed.iter().map(Arc::as_ptr))
             && self.candidate == other.candidate
-            && self.outdated == other.outdated
+            && self.superseded == other.superseded
     }
 
     /// Passes the specs to `engine`, and skips those that this node cannot read.
     fn load_into(&self, engine: &mut Engine, fleet: &Fleet) {
         let candidate = self.candidate.iter();
         let candidate = candidate.filter_map(|text| fleet.specs.read_text(text).ok());
-        let outdated = self
-            .outdated
+        let superseded = self
+            .superseded
             .iter()
-            .filter_map(|spec| fleet.specs.read_text(&fleet.outdated_text(*spec)?).ok());
+            .filter_map(|spec| fleet.specs.read_text(&fleet.superseded_text(*spec)?).ok());
         let upcoming = self.proposed.iter().cloned().chain(candidate);
         let expand = |loaded: Arc<LoadedSpec>| elb::expanded(&loaded.spec).into_owned();
         engine.set_other_specs(
             upcoming.map(expand).collect(),
-            outdated.map(expand).collect(),
+            superseded.map(expand).collect(),
         );
     }
 }
@@ -96,7 +96,7 @@ impl TermState {
         let others = OtherSpecs {
             candidate,
             proposed,
-            outdated: self.running_specs.update(&fleet.view()),
+            superseded: self.running_specs.update(&fleet.view()),
         };
         if !self.others.is_same(&others) {
             others.load_into(&mut self.engine, fleet);

@@ -132,7 +132,7 @@ impl NodeServiceState {
             needs_probe: match fault {
                 Some(ServingFault::HaproxyUnchecked) => true,
                 // An agent that cannot check its HAProxy cannot probe it either.
-                Some(ServingFault::Outdated) => !member.is_self,
+                Some(ServingFault::LacksDescriptors) => !member.is_self,
                 _ => !is_live,
             },
             is_dead_to_quorum: false,
@@ -156,7 +156,7 @@ impl NodeServiceState {
                     Some(
                         ServingFault::ServersUnchecked
                             | ServingFault::Suspect
-                            | ServingFault::Outdated
+                            | ServingFault::LacksDescriptors
                     )
                 )
                 .then_some(ProbeResult::Inconclusive),

@@ -110,11 +110,11 @@ fn broken_link_is_ignored_when_most_links_are_broken() {
 }
 
 #[test]
-fn node_with_an_outdated_report_is_published_until_a_probe_fails() {
-    let mut outdated = member("a", Liveness::Live);
-    let conditions = &mut Arc::make_mut(&mut outdated.report).conditions;
+fn node_without_descriptors_is_published_until_a_probe_fails() {
+    let mut exhausted = member("a", Liveness::Live);
+    let conditions = &mut Arc::make_mut(&mut exhausted.report).conditions;
     conditions.insert(NodeCondition::DescriptorsExhausted, String::new());
-    let state = leader_state(vec![outdated]);
+    let state = leader_state(vec![exhausted]);
     assert!(matches!(
         publication_state(&state, "a", ProbeResult::Succeeded),
         service::PublicationState::Uncertain(_)

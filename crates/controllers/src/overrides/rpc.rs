@@ -376,7 +376,7 @@ fn known_servers(local: &LocalNode) -> KnownServers {
     let fleet_specs = local
         .renderer
         .all_current()
-        .chain(local.renderer.outdated());
+        .chain(local.renderer.superseded());
     for config in fleet_specs.chain(local_config) {
         known.merge(KnownServers::from_rendered(config.rendered()));
     }

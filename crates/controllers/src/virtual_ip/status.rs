@@ -45,12 +45,12 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
     vips.chain(elastic_ips).collect()
 }
 
-/// Returns the live nodes that report holding the VIP `address`. An outdated report counts only if no current report
+/// Returns the live nodes that report holding the VIP `address`. A node that lacks descriptors counts only if no current report
 /// claims the VIP, because keepalived may have released the VIP without its agent noticing.
 pub fn holders_of(view: &View, address: IpAddr) -> impl Iterator<Item = &Member> {
     let holds_address =
         move |member: &&Member| matches!(member.report.vips.get(&address), Some(Some(_)));
-    let is_current = |member: &Member| !member.report.is_outdated();
+    let is_current = |member: &Member| !member.report.lacks_descriptors();
     let has_current_holder = view.live().filter(holds_address).any(is_current);
     let holders = view.live().filter(holds_address);
     holders.filter(move |member| !has_current_holder || is_current(member))
@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the holders of a VIP that all `nodes` claim. The agent of the node `outdated` lacks descriptors.
+    /// Returns the holders of a VIP that all `nodes` claim. The agent of the node `exhausted` lacks descriptors.
     fn holders_among(nodes: &[&str]) -> Vec<String> {
         let vip = IpAddr::from([192, 0, 2, 9]);
         let members = nodes.iter().map(|id| {
@@ -77,7 +77,7 @@ mod tests {
                 cause: String::new(),
             };
             report.vips.insert(vip, Some(ownership));
-            if *id == "outdated" {
+            if *id == "exhausted" {
                 report
                     .conditions
                     .insert(NodeCondition::DescriptorsExhausted, String::new());
@@ -108,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn current_holder_replaces_an_outdated_one() {
-        assert_eq!(holders_among(&["outdated"]), ["outdated"]);
-        assert_eq!(holders_among(&["lb1", "outdated"]), ["lb1"]);
+    fn current_holder_replaces_one_without_descriptors() {
+        assert_eq!(holders_among(&["exhausted"]), ["exhausted"]);
+        assert_eq!(holders_among(&["lb1", "exhausted"]), ["lb1"]);
         assert_eq!(holders_among(&["lb1", "lb2"]), ["lb1", "lb2"]);
     }
 }

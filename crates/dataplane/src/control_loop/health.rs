@@ -82,7 +82,7 @@ impl DescriptorShortage {
     async fn ended(&mut self) {
         let is_short = |view: &Arc<View>| {
             view.local_member()
-                .is_some_and(|local| local.report.is_outdated())
+                .is_some_and(|local| local.report.lacks_descriptors())
         };
         if !self.has_started {
             watch_for(&mut self.view, is_short).await;

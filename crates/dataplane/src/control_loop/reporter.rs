@@ -205,13 +205,13 @@ impl Reporter {
         // While HAProxy runs a withdrawn candidate, the previous report of it remains accurate.
         let is_withdrawing = substitute.is_none() && self.running_candidate.is_some();
         let fallback = fallback.spec().map(|spec| spec.revision_id());
-        let outdated = fallback.filter(|id| id.revision == Revision::LOCAL);
+        let superseded = fallback.filter(|id| id.revision == Revision::LOCAL);
         let reported =
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
         // Older agents do not know the `canary` field, so a canary also reports its candidate as `local_config`.
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
-            report.outdated_substitute = outdated.map(|id| id.digest);
+            report.superseded_substitute = superseded.map(|id| id.digest);
             if !is_withdrawing {
                 report.local_config = local_config;
                 report.canary = canary.flatten();

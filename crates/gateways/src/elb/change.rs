@@ -107,7 +107,7 @@ pub(super) fn check_agent_support(
     if !is_first_use || fleet.outdated_nodes.is_empty() {
         return Ok(());
     }
-    let outdated = Failure::Outdated(fleet.outdated_nodes.join(", "));
+    let outdated = Failure::AgentTooOld(fleet.outdated_nodes.join(", "));
     Err(ElbError::invalid_configuration(outdated.to_string()))
 }
 

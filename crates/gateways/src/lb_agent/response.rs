@@ -249,7 +249,7 @@ mod tests {
                 Failure::NoHaproxy("lb1".into()),
                 StatusCode::SERVICE_UNAVAILABLE,
             ),
-            (Failure::Outdated("lb1".into()), StatusCode::CONFLICT),
+            (Failure::AgentTooOld("lb1".into()), StatusCode::CONFLICT),
             (Failure::OnHold, StatusCode::CONFLICT),
         ] {
             let forwarded = Failure::Remote(Box::new(Status::from(failure.clone())));

@@ -40,8 +40,8 @@ pub enum ServingFault<'r> {
     ServersUnchecked,
     /// The node may be about to lack servers or binds.
     Suspect,
-    /// The node served when its agent last checked, but the report is [outdated](NodeReport::is_outdated).
-    Outdated,
+    /// The node served when its agent last checked, but the agent [lacks descriptors](NodeReport::lacks_descriptors).
+    LacksDescriptors,
 }
 
 impl ServingFault<'_> {
@@ -49,7 +49,10 @@ impl ServingFault<'_> {
     pub fn is_certain(self) -> bool {
         !matches!(
             self,
-            Self::HaproxyUnchecked | Self::ServersUnchecked | Self::Suspect | Self::Outdated
+            Self::HaproxyUnchecked
+                | Self::ServersUnchecked
+                | Self::Suspect
+                | Self::LacksDescriptors
         )
     }
 }
@@ -65,7 +68,9 @@ impl fmt::Display for ServingFault<'_> {
             Self::HaproxyUnchecked => "the agent has not checked HAProxy yet",
             Self::ServersUnchecked => "the agent has not checked the servers yet",
             Self::Suspect => "other nodes may be doing better; a comparison is under way",
-            Self::Outdated => "the agent lacks file descriptors, so it cannot check HAProxy",
+            Self::LacksDescriptors => {
+                "the agent lacks file descriptors, so it cannot check HAProxy"
+            }
         })
     }
 }
@@ -73,7 +78,7 @@ impl fmt::Display for ServingFault<'_> {
 impl NodeReport {
     /// Returns why the node cannot serve clients, or `None` if it can. A drain does not affect the result.
     ///
-    /// The report of a node that is not live is outdated, and says nothing about its HAProxy.
+    /// The report of a node that is not live says nothing about its HAProxy.
     pub fn serving_fault(&self) -> Option<ServingFault<'_>> {
         // A restarted agent has applied nothing yet, although its HAProxy may be serving. A stored spec, or a local
         // configuration that replaces the spec, therefore counts too.
@@ -90,13 +95,15 @@ impl NodeReport {
             (_, ServerReach::Lacking { reason }) => Some(ServingFault::Lacking(reason)),
             (_, ServerReach::Pending) => Some(ServingFault::ServersUnchecked),
             (_, ServerReach::Suspect) => Some(ServingFault::Suspect),
-            (_, ServerReach::Adequate) => self.is_outdated().then_some(ServingFault::Outdated),
+            (_, ServerReach::Adequate) => self
+                .lacks_descriptors()
+                .then_some(ServingFault::LacksDescriptors),
         }
     }
 
     /// Returns whether the agent cannot observe or change its node, although it still gossips. The rest of the report is
     /// then no evidence that anything works.
-    pub fn is_outdated(&self) -> bool {
+    pub fn lacks_descriptors(&self) -> bool {
         self.conditions
             .contains_key(&NodeCondition::DescriptorsExhausted)
     }

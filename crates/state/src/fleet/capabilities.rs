@@ -26,7 +26,7 @@ impl Fleet {
     pub fn require(&self, capability: Capability) -> Result<(), Failure> {
         match self.nodes_without(capability).as_slice() {
             [] => Ok(()),
-            nodes => Err(Failure::Outdated(nodes.join(", "))),
+            nodes => Err(Failure::AgentTooOld(nodes.join(", "))),
         }
     }
 

@@ -2,8 +2,8 @@
 
 mod capabilities;
 mod members;
-mod outdated;
 mod serving;
+mod superseded;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use crate::documents::spec::SpecCache;
 use crate::proposals::Proposals;
 use crate::vault::Vault;
 
-pub use outdated::{OutdatedSpec, outdated_specs};
 pub use serving::Substitutes;
+pub use superseded::{SupersededSpec, superseded_specs};
 
 /// This node's handle on the fleet. Clones share all caches.
 #[derive(Clone)]

@@ -63,7 +63,7 @@ impl Fleet {
         let member = view.live().find(|member| member.report.id == *node)?;
         match self.substitutes_for(node) {
             _ if member.report.cannot_serve() => None,
-            _ if member.report.is_outdated() => Some(format!(
+            _ if member.report.lacks_descriptors() => Some(format!(
                 "{node} keeps any VIPs that it holds, because its agent lacks file descriptors; restart that agent"
             )),
             Substitutes::Unconfirmed(reason) | Substitutes::Failing(reason) => Some(format!(

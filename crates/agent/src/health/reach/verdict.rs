@@ -18,7 +18,7 @@ const STABLE_PERIOD: Duration = Duration::from_secs(20);
 const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// The longest time for which the verdict stays pending for lack of evidence, once HAProxy has responded.
 const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
-/// Replaces [`MAX_PENDING_TIME`] while the node is outdated and another node can take its clients. A machine is often
+/// Replaces [`MAX_PENDING_TIME`] while the node is behind and another node can take its clients. A machine is often
 /// slow just after it has booted, and its old servers may be gone.
 const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_node_waits_longer_unless_it_is_needed() {
+    fn lagging_node_waits_longer_unless_it_is_needed() {
         // Each phase gives the evidence about substitutes until that second.
         let seconds_pending = |phases: &[(u64, Option<bool>)]| {
             let (mut verdict, start) = (Verdict::new(ServerReach::Pending), Instant::now());

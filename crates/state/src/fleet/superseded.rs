@@ -13,7 +13,7 @@ use super::Fleet;
 
 /// A superseded spec that a node still runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OutdatedSpec {
+pub enum SupersededSpec {
     /// A rollout's candidate, which has no revision.
     Candidate(Digest),
     Stored(Revision),
@@ -21,12 +21,12 @@ pub enum OutdatedSpec {
 
 impl Fleet {
     /// Returns the text of `spec`, or `None` if it is not in this node's history.
-    pub fn outdated_text(&self, spec: OutdatedSpec) -> Option<Arc<str>> {
+    pub fn superseded_text(&self, spec: SupersededSpec) -> Option<Arc<str>> {
         match spec {
-            OutdatedSpec::Candidate(digest) => {
+            SupersededSpec::Candidate(digest) => {
                 block_in_place(|| self.past_candidate(digest)).map(Arc::from)
             }
-            OutdatedSpec::Stored(revision) => {
+            SupersededSpec::Stored(revision) => {
                 Some(self.revision(Some(revision)).ok()?.shared_body())
             }
         }
@@ -51,12 +51,12 @@ impl Fleet {
 
 /// Returns the specs that live nodes keep running because they cannot store or apply a newer spec. The leader must
 /// keep providing their servers and certificates. Only the newest few are returned, because each must be parsed.
-pub fn outdated_specs(view: &View) -> BTreeSet<OutdatedSpec> {
+pub fn superseded_specs(view: &View) -> BTreeSet<SupersededSpec> {
     let reports = view.live().map(|member| &*member.report);
-    outdated_in(&reports.collect::<Vec<_>>())
+    superseded_in(&reports.collect::<Vec<_>>())
 }
 
-fn outdated_in(reports: &[&NodeReport]) -> BTreeSet<OutdatedSpec> {
+fn superseded_in(reports: &[&NodeReport]) -> BTreeSet<SupersededSpec> {
     const LIMIT: usize = 4;
     let stored = reports
         .iter()
@@ -70,8 +70,8 @@ fn outdated_in(reports: &[&NodeReport]) -> BTreeSet<OutdatedSpec> {
                 && report.apply.running() < newest);
         let stored = report.apply.running().filter(|_| is_stuck);
         stored
-            .map(OutdatedSpec::Stored)
-            .or(report.outdated_substitute.map(OutdatedSpec::Candidate))
+            .map(SupersededSpec::Stored)
+            .or(report.superseded_substitute.map(SupersededSpec::Candidate))
     });
     let running: BTreeSet<_> = running.collect();
     running.into_iter().rev().take(LIMIT).collect()
@@ -99,14 +99,14 @@ mod tests {
             }
         };
         let (mut behind, current) = (report("1.1"), report("1.2"));
-        assert!(outdated_in(&[&behind, &current]).is_empty());
+        assert!(superseded_in(&[&behind, &current]).is_empty());
         behind
             .conditions
             .insert(NodeCondition::DiskWriteFailure, String::new());
         assert_eq!(
-            outdated_in(&[&behind, &current]),
-            [OutdatedSpec::Stored("1.1".parse().unwrap())].into()
+            superseded_in(&[&behind, &current]),
+            [SupersededSpec::Stored("1.1".parse().unwrap())].into()
         );
-        assert!(outdated_in(&[&behind]).is_empty());
+        assert!(superseded_in(&[&behind]).is_empty());
     }
 }
