@@ -87,11 +87,15 @@ impl From<&Status> for Failure {
             Code::Aborted
             | Code::FailedPrecondition
             | Code::PermissionDenied
-            | Code::Unauthenticated => Exit::Refused,
+            | Code::Unauthenticated
+            | Code::Unimplemented => Exit::Refused,
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => Exit::Unreachable,
             _ => Exit::Failed,
         };
         let mut message = status.message().to_owned();
+        if status.code() == Code::Unimplemented {
+            message = format!("an agent is too old for this command; upgrade it first ({message})");
+        }
         if CONNECTION_ERRORS
             .iter()
             .any(|prefix| message.starts_with(prefix))

@@ -215,9 +215,7 @@ pub(crate) async fn start_agent() -> Result<(), Failure> {
     loop {
         // The agent sets this text with sd_notify. The strings below must match those in the agent's `daemon::notify`.
         let status = property(AGENT_UNIT, "StatusText");
-        // Older agents report "nobody leads".
-        let is_leaderless = status.contains("no leader") || status.contains("nobody leads");
-        if status.starts_with("in fleet") && !is_leaderless {
+        if status.starts_with("in fleet") && !status.contains("no leader") {
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::downgrade::{HOSTS, PART_PORT, new_spec, use_new_features};
 use super::{
-    VIP, assert_blocked, assert_rejected, assert_stored, previous_with, read_stored, run,
+    VIP, assert_blocked, assert_rejected, assert_stored, previous_hafleet, read_stored, run,
     start_load, stop_load, switch_agents, wait_vip_holder,
 };
 
@@ -25,7 +25,7 @@ const QUERIES: [(&str, &str); 5] = [
 #[test]
 #[ignore = "needs root"]
 fn upgrade_loses_no_requests_and_opens_no_access() {
-    let Some(previous) = previous_with("part").filter(|_| is_installed("keepalived")) else {
+    let Some(previous) = previous_hafleet().filter(|_| is_installed("keepalived")) else {
         return;
     };
     let acme = AcmeFleet::from_builder(Fleet::builder().previous_version());

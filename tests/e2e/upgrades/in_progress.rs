@@ -1,7 +1,6 @@
 //! Rollouts, ACME orders and VIPs that are active under the previous release must continue through an upgrade.
 //!
-//! `previous_with` returns the previous release's binary if that binary has the given command. `switch_agents` upgrades
-//! the agents one at a time, and calls its closure after each upgrade.
+//! `switch_agents` upgrades the agents one at a time, and calls its closure after each upgrade.
 
 use std::time::Duration;
 
@@ -13,7 +12,8 @@ use hafleet_tests::site::is_installed;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use super::{
-    VIP, apply, previous_with, run, start_load, stop_load, switch_agents, wait_vip_holder, with_vip,
+    VIP, apply, previous_hafleet, run, start_load, stop_load, switch_agents, wait_vip_holder,
+    with_vip,
 };
 
 /// The minimum duration of a wave. It must be longer than the upgrade takes.
@@ -27,7 +27,7 @@ fn get_rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
 #[test]
 #[ignore = "needs root"]
 fn rollout_continues_and_completes() {
-    let Some(previous) = previous_with("rollout") else {
+    let Some(previous) = previous_hafleet() else {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();
@@ -71,7 +71,7 @@ fn rollout_continues_and_completes() {
 #[test]
 #[ignore = "needs root"]
 fn pending_acme_order_completes_and_nothing_is_reissued() {
-    let Some(previous) = previous_with("certificate renew") else {
+    let Some(previous) = previous_hafleet() else {
         return;
     };
     let acme = AcmeFleet::from_builder(Fleet::builder().previous_version());
@@ -129,7 +129,7 @@ fn with_resource(request: &Request, resource: &str) -> Request {
 #[test]
 #[ignore = "needs root"]
 fn vip_stays_on_its_holder_and_still_fails_over() {
-    let Some(previous) = previous_with("vrrp").filter(|_| is_installed("keepalived")) else {
+    let Some(previous) = previous_hafleet().filter(|_| is_installed("keepalived")) else {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();

@@ -1,22 +1,21 @@
 //! Rolling upgrades of a busy fleet from the release in `HAFLEET_PREVIOUS`, and the downgrade to that release.
 //!
-//! Only `make upgrade-test` runs these tests. A test is skipped if the previous release lacks the feature under test.
+//! Only `make upgrade-test` runs these tests.
 
 mod all_features;
 mod downgrade;
 mod in_progress;
 mod parts;
 mod stored_data;
-mod watches;
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1::{ApplyStatus, apply_status::State};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::{has_command, previous_hafleet};
+use hafleet_tests::host::previous_hafleet;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::released::responses::{MatchMode, incompatibilities};
 use hafleet_tests::request::{RequestError, http_get_from};
@@ -31,15 +30,6 @@ const VIP: Ipv4Addr = FREE_ADDRESSES[0];
 /// The address of the host that `Fleet::add_external_host(1)` creates.
 const BLOCKED_CLIENT: &str = "10.77.0.201";
 const REQUESTS_PER_SECOND: u32 = 100;
-
-/// Returns the previous release's binary if it has the subcommand `command`.
-fn previous_with(command: &str) -> Option<PathBuf> {
-    let previous = previous_hafleet().filter(|previous| has_command(previous, command));
-    if previous.is_none() {
-        eprintln!("skipped: needs a previous release that has `hafleet {command}`");
-    }
-    previous
-}
 
 /// Runs the CLI `binary` as `client`. `arguments` are separated by spaces.
 fn run(binary: &Path, client: &CliClient<'_>, arguments: &str) -> CommandOutput {
@@ -73,8 +63,7 @@ fn read_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)]) -> Vec<Va
     queries.iter().map(read).collect()
 }
 
-/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may have gained entries. For example,
-/// after an upgrade from 0.1.0, the history gains a revision in which the leader assigns the fleet ID.
+/// Asserts that [`read_stored`] still returns everything in `expected`. Lists may have gained entries.
 fn assert_stored(binary: &Path, fleet: &Fleet, queries: &[(&str, &str)], expected: &[Value]) {
     let actual = read_stored(binary, fleet, queries);
     for ((query, actual), expected) in queries.iter().zip(&actual).zip(expected) {

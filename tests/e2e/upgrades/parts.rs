@@ -4,12 +4,12 @@ use hafleet_tests::Fleet;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::teams::Service;
 
-use super::previous_with;
+use super::previous_hafleet;
 
 #[test]
 #[ignore = "needs root"]
 fn part_with_new_fields_waits_for_the_last_upgrade() {
-    let Some(previous) = previous_with("part") else {
+    let Some(previous) = previous_hafleet() else {
         return;
     };
     let fleet = Fleet::builder().start();

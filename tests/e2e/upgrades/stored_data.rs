@@ -1,8 +1,7 @@
 //! An upgrade keeps the data that the previous release stored, and that release's CLI keeps working.
 //!
-//! `previous_with` returns the previous release's binary if that binary has the given command. `switch_agents` upgrades
-//! the agents one at a time, and calls its closure after each upgrade. A *query* is a CLI command and a JSON pointer
-//! into its output.
+//! `switch_agents` upgrades the agents one at a time, and calls its closure after each upgrade. A *query* is a
+//! CLI command and a JSON pointer into its output.
 
 use hafleet_tests::Fleet;
 use hafleet_tests::backend::BackendServer;
@@ -11,7 +10,7 @@ use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::server_list::ServerListFile;
 
 use super::{
-    BLOCKED_CLIENT, apply, assert_blocked, assert_rejected, assert_stored, previous_with,
+    BLOCKED_CLIENT, apply, assert_blocked, assert_rejected, assert_stored, previous_hafleet,
     read_stored, run, start_load, stop_load, switch_agents,
 };
 
@@ -20,7 +19,7 @@ const TLS_PORT: u16 = 8443;
 #[test]
 #[ignore = "needs root"]
 fn upgrade_keeps_documents_and_revocations() {
-    let Some(previous) = previous_with("apply") else {
+    let Some(previous) = previous_hafleet() else {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();
@@ -78,7 +77,7 @@ fn upgrade_keeps_documents_and_revocations() {
 #[test]
 #[ignore = "needs root"]
 fn blocks_and_deny_lists_stay_enforced() {
-    let Some(previous) = previous_with("block") else {
+    let Some(previous) = previous_hafleet() else {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();

@@ -14,7 +14,6 @@ use hafleet_kit::display::format_seconds;
 use hafleet_model::blocks::UserAgentText;
 use hafleet_model::spec::{Network, parse_networks};
 use jiff::Timestamp;
-use tonic::{Code, Status};
 
 use super::overrides::format_expiry_countdown;
 use super::traffic::share::TrafficShare;
@@ -160,7 +159,7 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
             .unwrap_or_default(),
     });
     let response = client.admin.block_networks(request).await;
-    let response = response.map_err(rpc_failure)?.into_inner();
+    let response = response?.into_inner();
     report_block(
         &response,
         &truncated_list(&cidr_strings(&args.networks)),
@@ -194,11 +193,7 @@ async fn block_user_agent(
         force: args.force,
         force_without_majority: args.write.force_without_majority,
     });
-    let response = client
-        .admin
-        .block_user_agent(request)
-        .await
-        .map_err(rpc_failure)?;
+    let response = client.admin.block_user_agent(request).await?;
     report_block(
         response.get_ref(),
         &format!("user agent {:?}", text.as_str()),
@@ -240,12 +235,7 @@ async fn unblock_user_agent(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = client
-        .admin
-        .unblock_user_agent(request)
-        .await
-        .map_err(rpc_failure)?
-        .into_inner();
+    let response = client.admin.unblock_user_agent(request).await?.into_inner();
     let action = if response.unchanged {
         "found no block of"
     } else {
@@ -273,7 +263,7 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
         force_without_majority: write.force_without_majority,
     });
     let response = client.admin.unblock_networks(request).await;
-    let response = response.map_err(rpc_failure)?.into_inner();
+    let response = response?.into_inner();
     let names = truncated_list(&cidr_strings(&args.networks));
     let owner = args
         .owner
@@ -292,8 +282,7 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
 
 /// Puts the CIDRs into exactly one of two request fields: the plain `networks` list, or a `BlockSelection`.
 ///
-/// `--owner` and `--exact` need the `BlockSelection`. An older leader ignores that field, finds the plain list empty,
-/// and rejects the request. This is intended: given the plain list, that leader would also change other owners' blocks.
+/// `--owner` and `--exact` need the `BlockSelection`.
 fn request_fields(
     networks: &[NetworkArg],
     owner: Option<&str>,
@@ -326,21 +315,6 @@ fn cidr_strings(entries: &[NetworkArg]) -> Vec<String> {
 fn ssh_client_address() -> Option<IpAddr> {
     let connection = std::env::var("SSH_CONNECTION").ok()?;
     connection.split(' ').next()?.parse().ok()
-}
-
-fn rpc_failure(status: Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => Failure::new(
-            Exit::Refused,
-            "the leader's version does not support this kind of block; upgrade it first",
-        ),
-        // A leader older than 0.4.0 returns this error if the CIDRs are in a `BlockSelection`. See `request_fields`.
-        Code::InvalidArgument if status.message() == "networks: it is missing" => Failure::new(
-            Exit::Refused,
-            "the leader's version does not support --exact or --owner; upgrade it first",
-        ),
-        _ => status.into(),
-    }
 }
 
 /// Prints the nodes that have applied the write, and the blocks that remain in effect. Fails if no quorum has stored

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use hafleet_api::convert::parse_timestamp_secs;
 use hafleet_api::v1;
 use jiff::Timestamp;
-use tonic::Code;
 
 use super::certificate_format::{abbreviate_names, format_domains, format_expiry, format_used_by};
 use crate::client::{Client, into_message};
@@ -16,19 +15,14 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Fetches the status of all ACME orders. Returns an empty list if the call fails, as it does if the leader is too old
-/// to support ACME.
+/// Fetches the status of all ACME orders. Returns an empty list if the call fails.
 pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
     let request = client.request(v1::ListCertificateOrdersRequest {});
     match client.admin.list_certificate_orders(request).await {
         Ok(list) => list.into_inner().orders,
         Err(status) => {
-            if status.code() != Code::Unimplemented {
-                print::note(&format!(
-                    "renewal status is unavailable: {}",
-                    status.message()
-                ));
-            }
+            let error = status.message();
+            print::note(&format!("renewal status is unavailable: {error}"));
             Vec::new()
         }
     }

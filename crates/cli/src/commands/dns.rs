@@ -91,8 +91,7 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
     let Some(oldest_read) = oldest_read else {
-        // No DNS name has a `read_at` time. Either the leader has not read the records yet, or it runs an older version
-        // that omits `read_at`. Assume that the records are unread if any name has no published records.
+        // The leader has not read the records yet.
         let has_unread_name = names.iter().any(|name| name.published.is_empty());
         if has_unread_name && result.standing() == CheckStatus::Ok {
             result.set_standing(CheckStatus::Unknown);

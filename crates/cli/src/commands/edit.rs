@@ -13,7 +13,7 @@ use super::write_watcher::{WriteScope, WriteWatcher, finish};
 use crate::client::{self, Client};
 use crate::failure::Failure;
 use crate::options::{EditArgs, Target};
-use crate::print::{self, Printer};
+use crate::print::Printer;
 
 pub(crate) async fn edit_server(
     action: Action,
@@ -93,7 +93,6 @@ pub(super) async fn submit_edit(
 
     let watcher = WriteWatcher::prepare(&mut client, write, WriteScope::Spec).await?;
     let expected = write.expect.map(|revision| revision.to_string());
-    let is_feed_update = edit.feed;
     let request = client.request(v1::EditSpecRequest {
         edits: vec![edit],
         expected_revision: expected.unwrap_or_default(),
@@ -109,21 +108,7 @@ pub(super) async fn submit_edit(
     let response = response.into_inner();
     print_fleet_warnings(&response);
 
-    if is_feed_update && leader_ignored_feed(&response) {
-        print::note("the leader is older than 0.4.0 and has ignored --feed (warning)");
-    }
-
     finish(client, &response, write, watcher, printer).await
-}
-
-fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
-    let Some(revision) = &response.revision else {
-        return false;
-    };
-    // `hafleet file put --feed` also submits an edit. `--feed` marks that edit as automated, so that rollbacks keep it
-    // by default. A leader that supports `--feed` sets `feed_file` in the new revision.
-    let has_new_content = !response.unchanged && revision.digest != revision.parent_digest;
-    has_new_content && revision.feed_file.is_empty()
 }
 
 fn takes_out_of_service(edit: &v1::SpecEdit) -> bool {

@@ -5,12 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use hafleet_api::v1;
 use hafleet_model::spec::Network;
-use tonic::Code;
 
 use super::server::report_and_wait;
 use super::server_args::{OverrideExpiryArgs, WaitArgs};
 use crate::client::Client;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::options::{BasicWriteArgs, Target, duration};
 use crate::print::{Printer, note};
 
@@ -92,17 +91,7 @@ pub(crate) async fn run(
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
     });
-    let response = client
-        .admin
-        .set_maintenance(request)
-        .await
-        .map_err(|status| match status.code() {
-            Code::Unimplemented => Failure::new(
-                Exit::Refused,
-                "the agents' version does not support maintenance; upgrade them first",
-            ),
-            _ => status.into(),
-        })?;
+    let response = client.admin.set_maintenance(request).await?;
     if !response.get_ref().warning.is_empty() {
         note(&format!("warning: {}", response.get_ref().warning));
     }

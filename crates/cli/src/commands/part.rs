@@ -5,7 +5,7 @@ use hafleet_api::v1;
 use hafleet_model::Revision;
 use hafleet_model::spec::{PartId, PartSelection};
 
-use super::part_client::{LATEST_REVISION, expected_digest, fetch, require_quorum, rpc_failure};
+use super::part_client::{LATEST_REVISION, expected_digest, fetch, require_quorum};
 use super::write_output::{print_fleet_warnings, with_skip_tests_hint};
 use super::write_watcher::{WriteScope, WriteWatcher, finish};
 use crate::client::Client;
@@ -51,8 +51,7 @@ pub(crate) async fn run(
                 team: team.clone().unwrap_or_default(),
                 ..v1::ListPartsRequest::default()
             });
-            let response = client.admin.list_parts(request).await;
-            let response = response.map_err(|status| rpc_failure(&status))?;
+            let response = client.admin.list_parts(request).await?;
             printer.print(response.get_ref(), |response| {
                 format_parts(&response.parts, team.as_deref())
             })
@@ -122,7 +121,7 @@ async fn remove(
     });
     let response = client.admin.remove_part(request).await;
     let response =
-        response.map_err(|status| with_skip_tests_hint(rpc_failure(&status), &status))?;
+        response.map_err(|status| with_skip_tests_hint(Failure::from(&status), &status))?;
     print_fleet_warnings(response.get_ref());
     finish(client, response.get_ref(), write, watcher, printer).await
 }

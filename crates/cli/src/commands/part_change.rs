@@ -1,6 +1,6 @@
 //! The variants of `plan` and `apply` for a team's parts.
 //!
-//! A single file uses `PlanPart` and `ApplyPart`, which 0.4.0 supports. Several parts are never applied one at a time,
+//! A single file uses `PlanPart` and `ApplyPart`. Several parts are never applied one at a time,
 //! because the states in between can fail requests or lift an access rule.
 
 use hafleet_api::failure::is_rollout_in_progress;
@@ -175,9 +175,8 @@ fn with_prune_hint(failure: Failure, status: &Status, kept: &[String]) -> Failur
 
 /// Converts an error about `file`, adding file names and line numbers to validation errors.
 fn file_failure(file: &SpecFile, status: &Status) -> Failure {
-    match (status.code(), &file.selection) {
-        (Code::InvalidArgument, _) => file.rpc_failure(status),
-        (_, Some(PartSelection::Team(_))) => part_client::team_rpc_failure(status),
-        _ => part_client::rpc_failure(status),
+    match status.code() {
+        Code::InvalidArgument => file.rpc_failure(status),
+        _ => status.into(),
     }
 }

@@ -1,57 +1,18 @@
-//! Reads and reverts teams' parts through the API.
+//! Reads teams' parts through the API.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use hafleet_api::v1;
-use hafleet_model::Revision;
-use hafleet_model::spec::{PartId, PartSelection};
-use tonic::{Code, Status};
+use hafleet_model::spec::PartId;
+use tonic::Code;
 
 use crate::client::{Client, into_message};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::options::WriteArgs;
 
 /// In a request, an empty revision selects the latest one.
 pub(super) const LATEST_REVISION: &str = "";
 const ALL_TEAMS: &str = "";
-
-/// Undoes the change that the spec revision `failed` made to the `selected` parts. A part that the revision created is
-/// removed. Returns an error if a later revision has changed one of the same parts.
-pub(super) async fn revert(
-    client: &mut Client,
-    selected: &PartSelection,
-    failed: &v1::RevisionInfo,
-    comment: String,
-) -> Result<v1::WriteSpecResponse, Failure> {
-    let PartSelection::Part(id) = selected else {
-        let before = fetch_with_text(client, &failed.parent, selected.team()).await?;
-        let after = fetch_with_text(client, &failed.revision, selected.team()).await?;
-        let has_twin = |part: &v1::PartInfo, others: &[v1::PartInfo]| {
-            others.iter().any(|other| other.digest == part.digest)
-        };
-        let changed = |own: &[v1::PartInfo], others| -> Vec<_> {
-            own.iter()
-                .filter(|part| !has_twin(part, others))
-                .cloned()
-                .collect()
-        };
-        let request = client.request(v1::ApplyPartsRequest {
-            expected_revision: failed.revision.clone(),
-            comment,
-            ..restoration(&changed(&after, &before), &changed(&before, &after))
-        });
-        return into_message(client.admin.apply_parts(request).await);
-    };
-    let expected_digest = Some(digest_at(client, id, &failed.revision).await?);
-    let request = client.request(v1::RollbackPartRequest {
-        name: id.to_string(),
-        revision: failed.parent.clone(),
-        expected_digest,
-        comment,
-        watch: None,
-    });
-    into_message(client.admin.rollback_part(request).await)
-}
 
 /// Returns the request that replaces the `current` parts with the `restored` ones. Like any rollback, it skips tests.
 pub(super) fn restoration(
@@ -115,9 +76,9 @@ pub(super) async fn fetch(
         with_text: true,
         ..v1::ListPartsRequest::default()
     });
-    let response = client.admin.list_parts(request).await;
-    let response = response.map_err(|status| rpc_failure(&status))?;
-    Ok(response.into_inner().parts.pop())
+    Ok(into_message(client.admin.list_parts(request).await)?
+        .parts
+        .pop())
 }
 
 /// Fetches the parts of `team` at `revision` with their text. An empty `team` selects all teams.
@@ -135,8 +96,7 @@ pub(super) async fn fetch_with_text(
     Ok(into_message(client.admin.list_parts(request).await)?.parts)
 }
 
-/// Like [`fetch_with_text`], but omits the text. The list is empty if the fleet has no spec, or if the agent is too old
-/// to support parts.
+/// Like [`fetch_with_text`], but omits the text. The list is empty if the fleet has no spec.
 pub(super) async fn list(
     client: &mut Client,
     revision: &str,
@@ -148,9 +108,7 @@ pub(super) async fn list(
         ..v1::ListPartsRequest::default()
     });
     match client.admin.list_parts(request).await {
-        Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => {
-            Ok(Vec::new())
-        }
+        Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
         response => Ok(into_message(response)?.parts),
     }
 }
@@ -162,38 +120,4 @@ pub(super) async fn fetch_digests(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let parts = list(client, revision, ALL_TEAMS).await?.into_iter();
     Ok(parts.map(|part| (part.name, part.digest)).collect())
-}
-
-/// Fetches the backends of the parts that were added or changed after `revision`.
-pub(super) async fn backends_changed_after(
-    client: &mut Client,
-    revision: Revision,
-) -> Result<BTreeSet<String>, Failure> {
-    let mut parts = list(client, LATEST_REVISION, ALL_TEAMS).await?;
-    // `previous_revision` is the spec revision just before the part's last change. The comparison is therefore `>=`.
-    parts.retain(|part| {
-        (part.previous_revision.parse()).is_ok_and(|previous: Revision| previous >= revision)
-    });
-    Ok(parts.into_iter().flat_map(|part| part.backends).collect())
-}
-
-pub(super) fn rpc_failure(status: &Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => Failure::new(
-            Exit::Refused,
-            "the agent's version does not support parts; upgrade the fleet first",
-        ),
-        _ => status.into(),
-    }
-}
-
-/// Like [`rpc_failure`], for a call about several parts.
-pub(super) fn team_rpc_failure(status: &Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => Failure::new(
-            Exit::Refused,
-            "nothing was changed, because agents before 0.5.0 cannot change several parts at once; upgrade the fleet first",
-        ),
-        _ => status.into(),
-    }
 }

@@ -133,13 +133,6 @@ pub(crate) async fn run(
     });
     let response = into_message(client.admin.rollback_spec(request).await)?;
     print_fleet_warnings(&response);
-    // `plan.kept` lists the feed updates that the rollback should keep. An old leader cannot keep feed updates. It is
-    // recognised by the missing `rollback` field in its response.
-    if response.rollback.is_none() && !plan.kept.is_empty() {
-        print::note(
-            "the leader is older than 0.4.0, so it has also undone the feed updates (warning)",
-        );
-    }
     finish(client, &response, &args.write, watcher, printer).await
 }
 

@@ -17,7 +17,6 @@ use hafleet_api::convert::{duration as to_proto_duration, timestamp_order};
 use hafleet_api::v1::{self, change_outcome::Kind, rollout_node::State, traffic_analysis::Verdict};
 use pbjson_types::Timestamp;
 use tokio::time::Instant;
-use tonic::{Code, Status};
 
 use super::write_watcher::{self, WriteScope, WriteWatcher};
 use super::{overrides, write_output};
@@ -188,13 +187,7 @@ pub(crate) async fn start(
         with_parts: file.with_parts,
     });
     let response = client.admin.start_rollout(request).await;
-    let response = response.map_err(|status| match status.code() {
-        Code::Unimplemented => Failure::new(
-            Exit::Refused,
-            "the leader's version does not support canaries; upgrade it first",
-        ),
-        _ => write_output::apply_failure(file, &status),
-    })?;
+    let response = response.map_err(|status| write_output::apply_failure(file, &status))?;
     let response = response.into_inner();
     write_output::print_warnings(&response.warnings, file);
     let rollout = response.rollout.clone().unwrap_or_default();
@@ -204,28 +197,11 @@ pub(crate) async fn start(
 
 /// Fetches the current rollout without its diff, and the outcomes of the most recent rollouts.
 async fn fetch_rollout(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
-    let request = client.request(brief_request());
-    into_message(client.admin.get_rollout(request).await)
-}
-
-fn brief_request() -> v1::GetRolloutRequest {
-    v1::GetRolloutRequest {
+    let request = client.request(v1::GetRolloutRequest {
         brief: true,
         ..v1::GetRolloutRequest::default()
-    }
-}
-
-/// Converts an `Unimplemented` error to an empty response, because an agent that predates rollouts cannot have one.
-/// Other errors are returned unchanged, because they leave open whether a rollout is in progress.
-fn ignore_unimplemented(
-    result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
-) -> Result<v1::GetRolloutResponse, Failure> {
-    match result {
-        Err(status) if status.code() == Code::Unimplemented => {
-            Ok(v1::GetRolloutResponse::default())
-        }
-        result => into_message(result),
-    }
+    });
+    into_message(client.admin.get_rollout(request).await)
 }
 
 /// Returns whether `rollout` is in its last wave, in which the candidate is already the fleet's spec.
@@ -238,8 +214,7 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
 pub(super) async fn fetch_unpromoted_rollout(
     client: &mut Client,
 ) -> Result<Option<v1::Rollout>, Failure> {
-    let request = client.request(brief_request());
-    let rollout = ignore_unimplemented(client.admin.get_rollout(request).await)?.rollout;
+    let rollout = fetch_rollout(client).await?.rollout;
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
 
@@ -333,8 +308,8 @@ async fn follow_canary(
         }
         // `settled` means that the leader has finished its analysis.
         if all_running && comparison.settled {
-            let too_old = || inconclusive("the leader is too old to give a verdict");
-            analysis = response.analysis.unwrap_or_else(too_old);
+            let no_verdict = || inconclusive("the leader gave no verdict");
+            analysis = response.analysis.unwrap_or_else(no_verdict);
             break;
         }
 
@@ -523,16 +498,6 @@ fn format_last_outcome(response: &v1::GetRolloutResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_unimplemented_error_is_treated_as_no_rollout() {
-        let response = ignore_unimplemented(Err(Status::unimplemented("old agent"))).unwrap();
-        assert!(response.rollout.is_none());
-        for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Internal] {
-            let result = ignore_unimplemented(Err(Status::new(code, "failed")));
-            assert!(result.is_err(), "{code:?}");
-        }
-    }
 
     #[test]
     fn status_shows_canaries_and_last_outcome() {

@@ -1,10 +1,9 @@
 //! Implements `--wait`: waits for the outcome of a write, and turns that outcome into a message and an exit status.
 //!
-//! The leader decides the outcome, and reverts a watched change that fails. Only [`legacy`] contains such logic, for
-//! fleets that still have agents older than 0.5.0.
+//! The leader decides the outcome, and reverts a watched change that fails. The CLI reverts only a [`forced`] write.
 
 mod applied;
-mod legacy;
+mod forced;
 mod new_backends;
 
 use std::time::Duration;
@@ -14,7 +13,6 @@ use hafleet_api::v1::change_outcome::Kind;
 use hafleet_api::v1::get_change_outcome_request::Checks;
 use hafleet_model::spec::PartSelection;
 use tokio::time::Instant;
-use tonic::Code;
 
 use super::trace;
 use super::write_output::{check_commit, format_write};
@@ -171,7 +169,7 @@ pub(crate) async fn finish(
         if !write.rollback_on_failure {
             outcome.reason += &rollback_hint(response, &watcher.scope);
         } else if !response.watched {
-            legacy::revert(&mut client, response, &watcher.scope, &mut outcome).await;
+            forced::revert(&mut client, response, &watcher.scope, &mut outcome).await;
         }
     }
     let target = match &watcher.scope {
@@ -218,7 +216,7 @@ pub(super) async fn report(
             print::note(&format!("{text} (warning)"));
             return Ok(());
         }
-        // Only the canaries ran the change, or an older leader has reverted it.
+        // Only the canaries ran the change.
         Kind::Reverted if reverted_by.is_empty() => format!("rolled back: {reason}"),
         Kind::Reverted => {
             let recovery = describe_recovery(client, reverted_by).await;
@@ -292,16 +290,11 @@ async fn poll_outcome(
     request: &v1::GetChangeOutcomeRequest,
     deadline: Instant,
 ) -> Result<v1::ChangeOutcome, Failure> {
-    let (mut progress, mut assessment) = (None, None);
+    let mut progress = None;
     let mut last_contact = Instant::now();
     loop {
         let call = client.request(request.clone());
-        let result = match client.admin.get_change_outcome(call).await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                legacy::assess(client, request, &mut assessment).await
-            }
-            result => into_message(result),
-        };
+        let result = into_message(client.admin.get_change_outcome(call).await);
         let is_over = Instant::now() >= deadline;
         match result {
             Ok(outcome) if is_over || !outcome.is_pending() => return Ok(outcome),
@@ -361,16 +354,11 @@ async fn fetch_status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
     into_message(client.admin.get_status(request).await)
 }
 
-/// Returns the problems about backends that have no available server on some or all load balancers.
-fn backend_outages(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Problem> {
-    let problems = status.problems.iter();
-    problems.filter(|problem| problem.id.starts_with("backend-down"))
-}
-
+/// Returns the backends that have no available server on some or all load balancers.
 fn down_backends(status: &v1::FleetStatus) -> Vec<String> {
-    backend_outages(status)
-        .map(|problem| problem.subject.clone())
-        .collect()
+    let problems = status.problems.iter();
+    let outages = problems.filter(|problem| problem.id.starts_with("backend-down"));
+    outages.map(|problem| problem.subject.clone()).collect()
 }
 
 /// Fetches the spec text of `revision`. An empty string selects the latest revision.

@@ -12,7 +12,6 @@ use hafleet_identity::{Holder, UserName};
 use hafleet_kit::suggest::closest_match;
 use jiff::Timestamp;
 use serde::Serialize;
-use tonic::Code;
 
 use super::sessions::{self, EndedSessions};
 use crate::client::{Client, into_message};
@@ -47,17 +46,7 @@ pub(super) async fn fetch_admissions(
     client: &mut Client,
 ) -> Result<v1::ListAdmissionsResponse, Failure> {
     let request = client.request(v1::ListAdmissionsRequest::default());
-    let mut listing = match client.admin.list_admissions(request).await {
-        Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
-            Exit::Refused,
-            "this agent is older than 0.4.0 and has no record of certificates: upgrade it, or use another --endpoint",
-        )),
-        response => into_message(response),
-    }?;
-    if !listing.lists_sessions {
-        listing.missing.push(sessions::OLD_AGENT.to_owned());
-    }
-    Ok(listing)
+    into_message(client.admin.list_admissions(request).await)
 }
 
 /// Returns the names of all users who appear in `listing`: as a holder, as an admitter or in a session.
@@ -143,8 +132,8 @@ impl RevocationReport {
         self.sessions = active;
     }
 
-    /// Cancels the unused join tokens of `users`. Newer agents cancel these tokens automatically when they receive
-    /// the certificate revocation list, but older agents need an explicit call.
+    /// Cancels the unused join tokens of `users`. An agent also cancels them itself, but only once it has received
+    /// the certificate revocation list.
     async fn cancel_tokens(
         &mut self,
         client: &mut Client,

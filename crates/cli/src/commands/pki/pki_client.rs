@@ -169,11 +169,8 @@ impl PkiClient {
         let request = self
             .client
             .request(v1::ConfirmRevisionsRequest { commit: true });
-        let confirmed = match self.client.admin.confirm_revisions(request).await {
-            // Agents before 0.5.0 cannot confirm it.
-            Err(status) if status.code() == Code::Unimplemented => return Ok(()),
-            response => into_message(response)?.secrets.parse::<Revision>().ok(),
-        };
+        let confirmed = into_message(self.client.admin.confirm_revisions(request).await)?;
+        let confirmed = confirmed.secrets.parse::<Revision>().ok();
         // The status shows the contacted node's copy, which may still be on a fork that lost.
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
         while confirmed.is_some() && Instant::now() < deadline {

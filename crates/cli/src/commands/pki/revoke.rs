@@ -220,8 +220,7 @@ fn create_crl(
     root_ca.verify_crl(pem.as_bytes()).map_err(Failure::invalid)
 }
 
-/// Builds the revocation request for `args`. Older agents cannot revoke by holder, so the request also lists each
-/// holder's serial numbers from the [`ledger`].
+/// Builds the revocation request for `args`. The request also lists each holder's serial numbers from the [`ledger`].
 ///
 /// Without `--force`, every holder must be in the ledger or, if `client` is given, in the fleet's records.
 async fn build_request(

@@ -10,8 +10,6 @@ use hafleet_query::checks::pluralize;
 use crate::print::{self, plain};
 use crate::times::format_timestamp;
 
-pub(super) const OLD_AGENT: &str = "this agent is older than 0.5.0 and does not record sessions: upgrade it, or use another --endpoint";
-
 pub(super) fn table(sessions: &[UserCertificate]) -> String {
     let rows = sessions.iter().map(|session| {
         vec![
@@ -57,10 +55,7 @@ pub(super) struct EndedSessions {
 
 impl EndedSessions {
     pub(super) fn add(&mut self, response: &PublishRevocationsResponse) {
-        match response.ended_sessions {
-            Some(count) => self.count = self.count.saturating_add(count),
-            None => self.missing.extend([OLD_AGENT.to_owned()]),
-        }
+        self.count = self.count.saturating_add(response.ended_sessions());
         self.missing.extend(response.missing_sessions.clone());
     }
 
@@ -80,14 +75,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn count_is_incomplete_if_an_old_agent_responds() {
+    fn count_is_incomplete_if_a_node_is_missing() {
         let mut ended = EndedSessions::default();
         ended.add(&PublishRevocationsResponse {
             ended_sessions: Some(2),
             ..PublishRevocationsResponse::default()
         });
         assert_eq!(ended.summary(), "ended 2 sessions");
-        ended.add(&PublishRevocationsResponse::default());
+        ended.add(&PublishRevocationsResponse {
+            missing_sessions: vec!["lb2: no response".to_owned()],
+            ..PublishRevocationsResponse::default()
+        });
         assert_eq!(
             ended.summary(),
             "ended 2 known sessions; the count is incomplete"

@@ -41,7 +41,7 @@ pub(super) async fn roll_back(
     let revision = match (args.revision, &selected) {
         (Some(revision), _) => revision,
         (None, PartSelection::Part(id)) => {
-            before_last_change(&mut client, id, current.first(), &history).await?
+            before_last_change(&mut client, id, current.first()).await?
         }
         (None, PartSelection::Team(team)) => {
             undone.extend(changes.next(&mut client, None).await?);
@@ -118,9 +118,7 @@ pub(super) async fn roll_back(
             ..part_client::restoration(&current, &restored)
         });
         let response = client.admin.apply_parts(request).await;
-        response
-            .map_err(|status| part_client::team_rpc_failure(&status))?
-            .into_inner()
+        response?.into_inner()
     };
     print_fleet_warnings(&response);
     finish(client, &response, write, watcher, printer).await
@@ -217,7 +215,6 @@ async fn before_last_change(
     client: &mut Client,
     id: &PartId,
     current: Option<&v1::PartInfo>,
-    history: &[v1::RevisionInfo],
 ) -> Result<Revision, Failure> {
     if let Some(part) = current {
         return part.previous_revision.parse().map_err(|_| Failure::invalid(format_args!(
@@ -230,10 +227,7 @@ async fn before_last_change(
         ..v1::ListPartsRequest::default()
     });
     let reported = into_message(client.admin.list_parts(request).await)?.revision_before_removal;
-    // A 0.4.0 agent does not report that revision. The part's newest change is its removal.
-    let removal = history.iter().find(|change| change.part == id.as_str());
-    let revision = (reported.parse().ok()).or_else(|| removal?.parent.parse().ok());
-    revision.ok_or_else(|| Failure::invalid(format_args!(
+    reported.parse().map_err(|_| Failure::invalid(format_args!(
         "cannot roll back: the history has no earlier state of part {id}; see `hafleet part list`, or specify a revision"
     )))
 }

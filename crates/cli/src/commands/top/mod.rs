@@ -28,7 +28,7 @@ use self::snapshot::Snapshot;
 use self::table::Subject;
 use super::queries::querier::Querier;
 use crate::client::{Client, into_message};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::options::{Format, Target};
 use crate::print::{self, Printer};
 
@@ -113,14 +113,7 @@ impl<'a> Poller<'a> {
                 .map_err(|failure| failure.to_string())?,
         };
         let started = std::time::Instant::now();
-        let mut evaluation = querier.evaluate(&self.query).await;
-        let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
-        if evaluation.as_ref().is_err_and(is_rejected) {
-            // Agents of earlier releases reject `query_across_reloads`. Fall back to the basic query. It omits the
-            // traffic that replaced HAProxy processes still serve after a reload.
-            self.query = Overview::query().map_err(|error| error.to_string())?;
-            evaluation = querier.evaluate(&self.query).await;
-        }
+        let evaluation = querier.evaluate(&self.query).await;
         let evaluation = evaluation.map_err(|failure| failure.to_string())?;
         self.querier = Some(querier);
         let mut overview = Overview::from_evaluation(evaluation)?;

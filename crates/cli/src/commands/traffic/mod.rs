@@ -150,14 +150,7 @@ async fn open_stream(
     let mut client = Client::connect(target).await?;
     // `Client::request` sets a timeout. The timeout applies only to the response headers, and does not end the stream.
     let request = client.request(request.clone());
-    match client.admin.watch_traffic(request).await {
-        Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
-            Exit::Refused,
-            "the agent is too old to capture traffic; upgrade it, or pass an upgraded node with --endpoint",
-        )),
-        Err(status) => Err(status.into()),
-    }
+    Ok(client.admin.watch_traffic(request).await?.into_inner())
 }
 
 /// Returns a warning if `--backend` or `--server` cannot match. This is not an error, because the backend or server may
