@@ -90,18 +90,3 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "No hafleet agent is responding", runbook: "hafleet explain no-agent", description: "HAProxy keeps serving without its agent, but its health is unknown."}
-  - name: the certificate expiry fallback applies only to 0.2.0 agents
-    interval: 5m
-    input_series:
-      - {series: 'hafleet_certificate_expiry_timestamp_seconds{fleet="old",node="lb1",use="traffic",name="www.pem"}', values: '1728000x6'}
-      - {series: 'hafleet_certificate_expiry_timestamp_seconds{fleet="old",node="lb1",use="traffic",name="long.pem"}', values: '8640000x6'}
-      - {series: 'hafleet_certificate_expiry_timestamp_seconds{fleet="new",node="lb1",use="traffic",name="www.pem"}', values: '1728000x6'}
-      - {series: 'hafleet_client_connections{fleet="new",node="lb1"}', values: '0x6'}
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: HafleetCertificateEnds
-        exp_alerts:
-          - exp_labels: {fleet: old, name: www.pem, id: certificate-ends, severity: warning}
-            exp_annotations:
-              summary: "Fleet old: certificate www.pem expires in less than 21 days"
-              runbook: hafleet explain certificate-ends

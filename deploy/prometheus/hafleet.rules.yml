@@ -221,19 +221,6 @@ groups:
         annotations:
           summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.subject }} expires soon or has expired"
           runbook: *explain
-      # Fallback for 0.2.0 agents, which export the expiry time but do not report this problem. They are recognized by the absence
-      # of both metrics in the `unless` clause.
-      - alert: HafleetCertificateEnds
-        expr: |
-          min by (fleet, name) (
-            hafleet_certificate_expiry_timestamp_seconds{use="traffic"}
-              unless on (fleet) {__name__=~"hafleet_certificate_ending_timestamp_seconds|hafleet_client_connections"}
-          ) - time() < 21 * 86400
-        for: 10m
-        labels: {id: certificate-ends, severity: warning}
-        annotations:
-          summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.name }} expires in less than 21 days"
-          runbook: hafleet explain certificate-ends
       - alert: HafleetSourceFails
         expr: hafleet:problem{id="source-fails"}
         for: 10m

@@ -6,7 +6,6 @@
 use hafleet_api::v1;
 use hafleet_tests::client::CommandOutput;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::release_0_3;
 use hafleet_tests::{CliClient, Fleet, wait_until};
 use serde_json::Value;
 
@@ -301,38 +300,4 @@ fn temporary_access_cannot_be_extended() {
     wait_until("access expires although it is used", FLEET_TIMEOUT, || {
         guest.run(&["nodes"]).stderr.contains("expired")
     });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn old_agent_is_protected_from_temporary_certificates_and_many_yaml_aliases() {
-    let Some(previous) = release_0_3() else {
-        return;
-    };
-    let fleet = Fleet::builder().settings(move |settings| {
-        if settings.id == "n3" {
-            settings.binary.clone_from(&previous);
-        }
-    });
-    let fleet = fleet.start();
-    fleet.create_intermediate_ca();
-    // The old agent on node 3 neither issues nor accepts a temporary certificate.
-    let temporary = ["--expires-in", "1h"];
-    issue_user(&fleet, &fleet.client_for(3), "guest", &temporary)
-        .expect_failure(EXIT_REFUSED, &["older than 0.4.0"]);
-    issue_user(&fleet, &fleet.client_for(1), "guest", &temporary).expect_code(0);
-    fleet
-        .client_as("guest", &[2])
-        .run(&["nodes"])
-        .expect_code(0);
-    assert_ne!(fleet.client_as("guest", &[3]).run(&["nodes"]).code, Some(0));
-
-    // The old agent cannot parse a spec with 120 YAML aliases, so the leader must reject the spec.
-    let aliases = ["*a"; 120].join(", ");
-    let spec = format!("{}vars: {{a: &a x, b: [{aliases}]}}\n", fleet.spec("first"));
-    assert_ne!(fleet.wait_leader(), 3, "the lowest ID leads a new fleet");
-    fleet
-        .client()
-        .apply(&spec, &[])
-        .expect_failure(EXIT_INVALID, &["upgrade n3 first"]);
 }

@@ -43,30 +43,16 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
         let rejected = rejected.expect_err("a user cannot announce a leave");
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // An agent of version 0.2.0 forwards a user's leave announcement, which then appears to come from the node. Send
-    // such a call. The leader rejects it, because a node that really leaves also gossips that it is unfit to lead.
     let node_client = RawPeer::new(
         fleet.node(FORGER),
         &fleet.node(FORGER).settings().identity_dir,
     );
-    let rejected = node_client.announce_leave(fleet.node(leader), generation, Some(&operator));
-    let rejected = rejected.expect_err("the node is not leaving");
-    assert!(
-        rejected
-            .message()
-            .contains("has not announced that it is leaving"),
-        "{rejected}"
-    );
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
-    // Imitate a real leave: gossip that the node is unfit to lead, and then repeat the call.
+    // Imitate a real leave, which the node announces on behalf of the user.
     fleet.kill_agent(FORGER);
     let leader = fleet.wait_leader_among(&[1, 2]);
-    let address = fleet.node(FORGER).endpoint();
-    let gossip = ForgedGossip::about(fleet.node(FORGER).id(), generation, &address);
-    let unfit = gossip.with_entry("unfit", "it is leaving the fleet", FUTURE_ENTRY_VERSION);
-    send_gossip(&fleet, leader, &unfit);
     let left = node_client.announce_leave(fleet.node(leader), generation, Some(&operator));
     assert!(left.is_ok(), "{left:?}");
     let status = fleet.status_of(leader).expect("the agent responds");

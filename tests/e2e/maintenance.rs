@@ -2,13 +2,12 @@
 
 use hafleet_api::v1::problem::Level;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::{hafleet_binary, has_command, previous_hafleet};
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::request::{KeepAliveConnection, RequestError};
 use hafleet_tests::spec::marked_spec;
 use hafleet_tests::{Fleet, wait_until};
 
-use crate::{EXIT_INVALID, EXIT_REFUSED};
+use crate::EXIT_INVALID;
 
 fn status_of(fleet: &Fleet, node: usize, host: &str) -> u16 {
     let mut connection =
@@ -114,42 +113,5 @@ fn servers_that_stop_during_maintenance_fail_no_change() {
         fleet.client().run(&start).expect_code(0);
         drop(servers);
         applied.join().unwrap().expect_code(0);
-    });
-}
-
-/// Runs only if the binary in `HAFLEET_PREVIOUS` is older than version 0.5.0.
-#[test]
-#[ignore = "needs root"]
-fn request_overrides_are_rejected_until_all_agents_support_them() {
-    if previous_hafleet().is_none_or(|previous| has_command(&previous, "maintenance")) {
-        return;
-    }
-    let fleet = Fleet::builder().previous_version().start();
-    let binary = hafleet_binary();
-    let upgrade = |number: usize| fleet.node(number).restart_agent_with_binary(&binary);
-    fleet.apply_and_wait(1, &fleet.spec("first"));
-    [1, 2].into_iter().for_each(upgrade);
-    fleet.wait_formed();
-    // An upgraded agent now leads, and the old one is still a member.
-    fleet.node(3).terminate_agent();
-    let leader = fleet.client_for(fleet.wait_leader());
-    let commands = [
-        "block add --user-agent ExampleBot",
-        "maintenance start --backend app",
-    ];
-    let run = |line: &str| leader.run(&Vec::from_iter(line.split(' ')));
-    for line in commands {
-        run(line).expect_failure(EXIT_REFUSED, &["upgrade n3"]);
-    }
-    assert_eq!(status_of(&fleet, 1, "shop.example"), 200);
-
-    fleet.node(3).start_agent();
-    fleet.wait_formed();
-    upgrade(3);
-    for line in commands {
-        wait_until(line, FLEET_TIMEOUT, || run(line).code == Some(0));
-    }
-    wait_until("the upgraded node applies it", FLEET_TIMEOUT, || {
-        status_of(&fleet, 3, "shop.example") == 503
     });
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::MockAws;
 use hafleet_tests::doc_runner::{DocRunner, FLEET_HOSTS};
-use hafleet_tests::host::{hafleet_binary, has_command, previous_hafleet, python, repository_root};
+use hafleet_tests::host::{hafleet_binary, previous_hafleet, python, repository_root};
 use hafleet_tests::package::build_deb;
 use hafleet_tests::request::http_get_from;
 use hafleet_tests::site::{Site, is_installed};
@@ -98,9 +98,6 @@ fn upgrading_page_upgrades_without_failed_requests() {
         return;
     }
     let previous = previous_hafleet().unwrap_or_else(hafleet_binary);
-    if !has_command(&previous, "spec get --into DIR") {
-        return eprintln!("skipped: the previous release lacks the page's commands");
-    }
     let site = Site::for_docs();
     let shared = site.shared_dir();
     // Package 1 contains the previous release, and package 2 contains this build. If no previous release is available,

@@ -64,7 +64,10 @@ fn covers(field: &str, line: &str) -> bool {
 #[test]
 fn every_spec_field_unknown_to_a_release_has_a_capability() {
     let current = schema::schema_lines(&Spec::json_schema());
-    for release in Release::all() {
+    // The snapshots of releases before 0.4.0 are named after their commits.
+    let can_be_a_peer =
+        |release: &Release| release.name().contains('.') && release.name() != "0.4.0";
+    for release in Release::all().into_iter().filter(can_be_a_peer) {
         let released = release.lines("spec.txt");
         // Each capability guards a group of spec fields: the leader rejects those fields until every agent advertises
         // the capability. A group protects this release only if the release knows none of the group's fields. A release

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hafleet_api::v1;
 use hafleet_tests::deadline::repeat_for;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::{has_command, previous_hafleet};
+use hafleet_tests::host::previous_hafleet;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, is_long_run, wait_for};
@@ -46,26 +46,11 @@ fn start_canary(fleet: &Fleet, canary_node: usize, marker: &str, extra_args: &[&
     fleet.wait_served_by(&[canary_node], marker);
 }
 
-/// Forces an election if node `number` is the leader.
-fn ensure_follower(fleet: &Fleet, number: usize) {
-    if fleet.wait_leader() != number {
-        return;
-    }
-    fleet.kill_agent(number);
-    fleet.wait_leader_among(&fleet.all_except(&[number]));
-    fleet.restart_agent(number);
-    fleet.wait_formed();
-}
-
-/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 4 runs that binary. The older binary may not support
-/// rollouts. In that case, the test ensures that node 4 is not the leader when a rollout starts or ends.
+/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 4 runs that binary.
 #[test]
 #[ignore = "needs root"]
 fn canary_loses_no_requests_under_crashes_and_partitions() {
     let previous = previous_hafleet();
-    let previous_lacks_canaries = previous
-        .as_deref()
-        .is_some_and(|program| !has_command(program, "rollout"));
     let old_version_node = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
         if settings.id == "n4"
@@ -75,12 +60,6 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         }
     });
     let fleet = fleet.start();
-    let ensure_capable_leader = || {
-        if previous_lacks_canaries {
-            ensure_follower(&fleet, old_version_node);
-        }
-    };
-    ensure_capable_leader();
     fleet.apply_and_wait(1, &fleet.spec("base"));
     fleet.ca().issue_user("bob", "admin");
     let load = start_load(&fleet, &fleet.node_numbers());
@@ -126,7 +105,6 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(2));
         fleet.heal(canary);
         fleet.wait_formed();
-        ensure_capable_leader();
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
@@ -135,11 +113,8 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // bob gets a warning that names ada, the user who started the rollout. Release 0.3.0 has different wording.
-        let names_author = applied.stderr.contains("the canary of ada (admin)")
-            || (fleet.wait_leader() == old_version_node
-                && applied.stderr.contains("what ada (admin) tried"));
-        assert!(names_author, "{applied}");
+        // bob gets a warning that names ada, the user who started the rollout.
+        applied.expect_stderr(&["the canary of ada (admin)"]);
         fleet.wait_served(&next);
         base_marker = next;
         eprintln!("round {round} finished");

@@ -4,9 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
-use hafleet_tests::host::{hafleet_binary, has_command, previous_hafleet};
-use hafleet_tests::{Fleet, wait_until};
+use hafleet_tests::Fleet;
+use hafleet_tests::fleet::expect_committed;
 
 use crate::{EXIT_INVALID, EXIT_REFUSED};
 
@@ -301,35 +300,6 @@ fn invalid_files_are_rejected_with_a_remedy() {
     client.run(&["file", "put", "a.map", &map]).expect_code(0);
     let rejected = client.run(&["file", "get", "b.map"]);
     rejected.expect_failure(EXIT_INVALID, &["its files are a.map"]);
-}
-
-/// Runs only if `HAFLEET_PREVIOUS` names an older binary.
-#[test]
-#[ignore = "needs root"]
-fn files_are_rejected_until_all_agents_support_them() {
-    let Some(previous) = previous_hafleet() else {
-        return;
-    };
-    let fleet = Fleet::builder().previous_version().start();
-    let binary = hafleet_binary();
-    let upgrade = |number: usize| fleet.node(number).restart_agent_with_binary(&binary);
-    let old_node = fleet.wait_follower();
-    fleet.all_except(&[old_node]).into_iter().for_each(upgrade);
-    fleet.wait_formed();
-    let spec_dir = SpecDir::new(&fleet);
-    let spec = spec_dir.set_marker("first");
-    let apply = || fleet.client().run(&["apply", &spec]);
-    if !has_command(&previous, "file") {
-        let rejected = apply();
-        assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&[fleet.node(old_node).id(), "upgrade"]);
-        upgrade(old_node);
-        fleet.wait_formed();
-    }
-    wait_until("the fleet accepts files", FLEET_TIMEOUT, || {
-        apply().code == Some(0)
-    });
-    fleet.wait_served("first");
 }
 
 #[test]

@@ -94,17 +94,6 @@ pub fn previous_hafleet() -> Option<PathBuf> {
     Some(path)
 }
 
-/// Returns [`previous_hafleet`] if it is release 0.3.0, and otherwise prints that the test is skipped. Release 0.3.0
-/// wrongly reports its version as 0.2.0, so this function identifies it by its subcommands.
-pub fn release_0_3() -> Option<PathBuf> {
-    let is_0_3 = |path: &PathBuf| has_command(path, "rollout") && !has_command(path, "part");
-    let previous = previous_hafleet().filter(is_0_3);
-    if previous.is_none() {
-        eprintln!("skipped: the previous release is not 0.3.0");
-    }
-    previous
-}
-
 /// Returns whether the hafleet binary `program` has the subcommand `command`, such as `certificate renew`.
 pub fn has_command(program: &Path, command: &str) -> bool {
     let mut help = Command::new(program);

@@ -9,8 +9,6 @@ use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
 
 /// The metadata key for the user's certificate (DER). The receiver accepts it only from a node, and verifies it.
 pub const ON_BEHALF_OF_BIN: &str = "hafleet-on-behalf-of-bin";
-/// The metadata key for the user's name, which older agents rely on.
-pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";
 /// The metadata key for the user's address.
 pub const CALLER_ADDRESS: &str = "hafleet-caller-address";
 
@@ -37,7 +35,7 @@ pub(crate) fn headers() -> HeaderMap {
     request.into_parts().0.into_headers()
 }
 
-/// Adds the current caller's certificate, name and address to `request`, if the caller is a user.
+/// Adds the current caller's certificate and address to `request`, if the caller is a user.
 pub fn attach_caller<T>(request: &mut Request<T>) {
     let Some(caller) = current_caller() else {
         return;
@@ -48,12 +46,8 @@ pub fn attach_caller<T>(request: &mut Request<T>) {
     let metadata = request.metadata_mut();
     let certificate = BinaryMetadataValue::from_bytes(caller.certificate.as_ref());
     metadata.insert_bin(ON_BEHALF_OF_BIN, certificate);
-    let name = AsciiMetadataValue::try_from(caller.identity.principal.to_string());
-    let address = AsciiMetadataValue::try_from(caller.remote.to_string());
-    for (key, value) in [(ON_BEHALF_OF, name), (CALLER_ADDRESS, address)] {
-        // The conversion cannot fail, because names and addresses are ASCII.
-        if let Ok(value) = value {
-            metadata.insert(key, value);
-        }
+    // The conversion cannot fail, because addresses are ASCII.
+    if let Ok(address) = AsciiMetadataValue::try_from(caller.remote.to_string()) {
+        metadata.insert(CALLER_ADDRESS, address);
     }
 }

@@ -24,7 +24,7 @@ use tower::{Layer, Service};
 use crate::Failure;
 use crate::access::{self, Method};
 use crate::audit::{MAX_SUBJECT_LEN, Outcome, PendingRecord, Recorder};
-use crate::delegation::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
+use crate::delegation::{self, CALLER_ADDRESS, ON_BEHALF_OF_BIN};
 
 /// The authorization and audit layer for a tonic server.
 #[derive(Clone)]
@@ -137,7 +137,6 @@ impl Gate {
             .inspect_err(|status| self.record_denial(peer, path, status))?;
         let method = self
             .authorize_path(path, &caller)
-            .map_err(|status| legacy_forwarding_error(&caller, headers).unwrap_or(status))
             .inspect_err(|status| self.record_denial(&caller, path, status))?;
         Ok((caller, method))
     }
@@ -175,19 +174,6 @@ impl<S> Layer<S> for Gate {
             inner,
         }
     }
-}
-
-/// Returns a more helpful denial if an older agent forwarded the call. Such an agent sends the user's name instead of
-/// the certificate, and a name cannot be verified. The error therefore recommends an upgrade.
-fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
-    let node = caller.identity.node_id()?;
-    if !headers.contains_key(ON_BEHALF_OF) {
-        return None;
-    }
-    Some(Status::permission_denied(format!(
-        "node {node} forwarded a call without the user's certificate, as older agents do: upgrade \
-         it, and use an upgraded node until then"
-    )))
 }
 
 /// A service behind a [`Gate`].

@@ -242,32 +242,6 @@ async fn forwarded_call_records_both_user_and_node() {
 }
 
 #[tokio::test]
-async fn legacy_forwarding_is_denied_with_upgrade_hint() {
-    let fixture = Fixture::new();
-    // When an older agent forwards a call, it sends the user's name in `ON_BEHALF_OF` and no user certificate.
-    let call = async |path: &str| {
-        let mut request = Request::builder()
-            .uri(path)
-            .header(ON_BEHALF_OF, "ada (admin)");
-        let extensions = request.extensions_mut().unwrap();
-        extensions.insert(fixture.caller(&lb1()));
-        let response = fixture
-            .gated
-            .clone()
-            .call(request.body(Body::empty()).unwrap());
-        Status::from_header_map(response.await.unwrap().headers())
-    };
-    let denial = call("/hafleet.v1.Admin/ApplySpec").await.unwrap();
-    assert_eq!(denial.code(), Code::PermissionDenied);
-    assert!(denial.message().contains("lb1") && denial.message().contains("upgrade it"));
-    let record = fixture.last_record();
-    assert!(record.message.contains("upgrade it"), "{record:?}");
-    // Methods that are open to nodes, such as the peer protocol's `Heads`, still succeed despite the legacy header.
-    let peer_call_status = call("/hafleet.v1.Peer/Heads").await;
-    assert!(peer_call_status.is_none_or(|status| status.code() == Code::Ok));
-}
-
-#[tokio::test]
 async fn user_cannot_act_on_behalf_of_another_user() {
     let fixture = Fixture::new();
     let admin_certificate = fixture.caller(&user("ada", Role::Admin)).certificate;

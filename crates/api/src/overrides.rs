@@ -178,12 +178,7 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // `is_observed` is true only for the endpoints, which discovery writes. Agents merge its conflicts.
-        let reports_conflicts = !kind.is_observed();
-        // A dismissal is stored in the overrides, with its document kind. Older agents know only the `LEGACY` kinds,
-        // and could not parse overrides that contain any other kind.
-        let is_known_to_all_agents = DocumentKind::LEGACY.contains(&kind);
-        if !reports_conflicts || !is_known_to_all_agents {
+        if matches!(kind, DocumentKind::Endpoints | DocumentKind::Blocks) {
             return Err(Failure::invalid(
                 "document",
                 format!(

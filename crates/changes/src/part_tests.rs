@@ -351,16 +351,6 @@ async fn part_change_during_a_canary_must_stay_within_the_candidates_grant() {
         node_ids: vec![changes.fleet.node.to_string()],
         ..Default::default()
     };
-    // Wait until gossip shows that this node supports rollouts. Until then it cannot be a canary.
-    changes
-        .fleet
-        .cluster
-        .update_report(|report| report.supports_rollouts = true);
-    let mut view = changes.fleet.cluster.view();
-    drop(
-        view.wait_for(|view| view.local_member().unwrap().report.supports_rollouts)
-            .await,
-    );
     rollouts::start(&changes.rollouts, by("root", request))
         .await
         .unwrap();

@@ -14,7 +14,7 @@ use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, WriteResponse as _, v1};
 use hafleet_cluster::{AbsentNode, WriteError, WriteReceipt, WriteRequest};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::{Capability, DataPlaneHealth};
+use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::rollout::{
     Conclusion, Promotion, RollbackRecord, Rollout, RolloutPlan, Verdict,
 };
@@ -267,8 +267,8 @@ impl RolloutStore {
         let (Some(options), Some(current)) = (&intent.watch, self.fleet.specs.document()) else {
             return Ok(None);
         };
-        // A revert needs a quorum, and any member may be the leader by then.
-        if intent.force || self.fleet.require(Capability::Watches).is_err() {
+        // A revert needs a quorum.
+        if intent.force {
             return Ok(None);
         }
         let parent = current.revision();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::{ConnectError, Credentials};
-use hafleet_model::report::{Capability, NodeReport};
+use hafleet_model::report::NodeReport;
 use hafleet_model::{
     Digest, Document, DocumentKind, FleetId, FleetName, Header, NodeId, Revision, RevisionId, Term,
 };
@@ -23,7 +23,7 @@ use crate::PeerServer;
 use crate::config::ClusterConfig;
 use crate::documents::Documents;
 use crate::exchange::client::PeerHandle;
-use crate::gossip::{Inbox, LEGACY_MAX_DIGEST_LEN, MAX_DIGEST_LEN};
+use crate::gossip::{Inbox, MAX_DIGEST_LEN};
 use crate::links::Links;
 use crate::membership::LocalReport;
 use crate::network::{Network, TlsNetwork};
@@ -31,7 +31,7 @@ use crate::revocation_check::StartupRevocationCheck;
 use crate::startup;
 use crate::storage::offload;
 use crate::store::{Conflict, Store, StoreError};
-use crate::view::{Member, View};
+use crate::view::View;
 use crate::write::{
     ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest, Writer,
 };
@@ -205,10 +205,6 @@ impl Cluster {
             report.is_new = before.is_new;
             report.fleet_id = before.fleet_id;
             report.fleet_rank = before.fleet_rank;
-            report.supports_fleet_ids = before.supports_fleet_ids;
-            report.supports_intermediate_ca = before.supports_intermediate_ca;
-            report.supports_files = before.supports_files;
-            report.supports_rollouts = before.supports_rollouts;
             report.capabilities.clone_from(&before.capabilities);
         });
     }
@@ -522,16 +518,10 @@ impl Cluster {
         self.shared.inbox.received_bytes()
     }
 
-    /// Returns how full the gossip digest is, in percent of what all live members accept. The digest lists each node,
+    /// Returns how full the gossip digest is, in percent. The digest lists each node,
     /// and for five minutes each earlier run of a restarted node. When it is full, no further node can start.
     pub fn gossip_digest_percent(&self) -> usize {
-        let view = Arc::clone(&self.shared.view.borrow());
-        let is_current = |member: &Member| member.report.supports(Capability::LargeFleets);
-        let limit = match view.live_peers().all(is_current) {
-            true => MAX_DIGEST_LEN,
-            false => LEGACY_MAX_DIGEST_LEN,
-        };
-        self.shared.inbox.rules().known_digest_len() * 100 / limit
+        self.shared.inbox.rules().known_digest_len() * 100 / MAX_DIGEST_LEN
     }
 
     /// Returns the number of received gossip messages that failed validation.

@@ -76,6 +76,7 @@ const RESERVED_ADDRESSES: &str = "reserved_addresses";
 const VIPS: &str = "moving";
 const VIP_FAULTS: &str = "vip_faults";
 const ELASTIC_IPS: &str = "elastic_ips";
+/// Two flags that are always set, because 0.5.0 checks for them. It also checks that [`FLEET_ID`] and [`CANARY`] exist.
 const SUPPORTS_INTERMEDIATE_CA: &str = "issuers";
 const SUPPORTS_FILES: &str = "files";
 const CLOCK_OFFSET: &str = "clock";
@@ -88,7 +89,7 @@ const NEWEST_REVISION_PREFIX: &str = "held.";
 /// documents.
 ///
 /// A node needs this key when it switches fleets and drops its documents. It cannot set their `held.` keys to an empty
-/// value, because older agents would then reject its whole report.
+/// value, because peers would then reject its whole report.
 const MISSING_DOCUMENTS: &str = "missing_documents";
 /// The key prefix for the digest of each document's conflicts.
 const CONFLICTS_PREFIX: &str = "lost.";
@@ -162,16 +163,12 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         is_stopping: false,
         fleet_id: None,
         fleet_rank: None,
-        supports_fleet_ids: false,
-        supports_intermediate_ca: false,
-        supports_files: false,
         claim: None,
         stored_revisions: BTreeMap::new(),
         apply: ApplyState::default(),
         local_config: None,
         canary: None,
         superseded_substitute: None,
-        supports_rollouts: false,
         endpoints: EndpointsState::default(),
         data_plane: DataPlane::default(),
         degraded_backends: DegradedBackends::default(),
@@ -245,6 +242,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         ),
         (APPLY, json(&truncate_apply(&report.apply))),
         (LOCAL_CONFIGURATION, json(&local_configuration)),
+        (CANARY, json(&report.canary)),
         (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
         (DATA_PLANE, json(&truncate_data_plane(&report.data_plane))),
         (
@@ -271,11 +269,9 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (SETTLING, encode_flag(report.is_settling)),
         (NEW, encode_flag(report.is_new)),
         (STOPPING, encode_flag(report.is_stopping)),
-        (
-            SUPPORTS_INTERMEDIATE_CA,
-            encode_flag(report.supports_intermediate_ca),
-        ),
-        (SUPPORTS_FILES, encode_flag(report.supports_files)),
+        (SUPPORTS_INTERMEDIATE_CA, encode_flag(true)),
+        (SUPPORTS_FILES, encode_flag(true)),
+        (FLEET_ID, report.fleet_id.map(|id| id.to_string())),
         (CLAIM, report.claim.map(|term| term.to_string())),
         (
             ADMISSIONS,
@@ -310,14 +306,6 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
 
 /// Adds the keys that are omitted, rather than empty, when they do not apply to `report`.
 fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, String>) {
-    // The mere presence of the next two keys tells peers that this agent supports fleet IDs and rollouts.
-    if report.supports_fleet_ids {
-        let fleet_id = report.fleet_id.map(|fleet_id| fleet_id.to_string());
-        values.insert(FLEET_ID.to_owned(), fleet_id.unwrap_or_default());
-    }
-    if report.supports_rollouts {
-        values.insert(CANARY.to_owned(), json(&report.canary));
-    }
     if let Some(rank) = &report.fleet_rank {
         values.insert(FLEET_RANK.to_owned(), json(rank));
     }
@@ -391,12 +379,7 @@ pub(crate) fn from_gossip<'a>(
             SETTLING => report.is_settling = !value.is_empty(),
             NEW => report.is_new = !value.is_empty(),
             STOPPING => report.is_stopping = !value.is_empty(),
-            SUPPORTS_INTERMEDIATE_CA => report.supports_intermediate_ca = !value.is_empty(),
-            SUPPORTS_FILES => report.supports_files = !value.is_empty(),
-            FLEET_ID => {
-                report.supports_fleet_ids = true;
-                report.fleet_id = parse_optional(key, value)?;
-            }
+            FLEET_ID => report.fleet_id = parse_optional(key, value)?,
             FLEET_RANK => report.fleet_rank = from_json(key, value).ok(),
             SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
             UNFIT_REASON => report.unfit_reason = parse_optional_text(key, value)?,
@@ -406,10 +389,7 @@ pub(crate) fn from_gossip<'a>(
             CLAIM => report.claim = non_empty(value).map(parse_claim).transpose()?,
             APPLY => report.apply = from_json(key, value)?,
             LOCAL_CONFIGURATION => report.local_config = from_json(key, value)?,
-            CANARY => {
-                report.supports_rollouts = true;
-                report.canary = from_json(key, value)?;
-            }
+            CANARY => report.canary = from_json(key, value)?,
             SUPERSEDED_SUBSTITUTE => report.superseded_substitute = parse_optional(key, value)?,
             ENDPOINTS => report.endpoints = from_json(key, value)?,
             DATA_PLANE => report.data_plane = from_json(key, value)?,

@@ -48,9 +48,6 @@ fn full_facts() -> Facts {
         resource_access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
         fleet_id: Some(FleetId::generate(3, 9)),
         fleet_rank: Some(hafleet_model::FleetRank::Joining),
-        supports_fleet_ids: true,
-        supports_intermediate_ca: true,
-        supports_files: true,
         claim: Some(Term(9)),
         stored_revisions: BTreeMap::from([(
             DocumentKind::Spec,
@@ -73,7 +70,6 @@ fn full_facts() -> Facts {
             candidate: Digest::of(b"y"),
             is_running: true,
         }),
-        supports_rollouts: true,
         capabilities: hafleet_model::report::Capability::SUPPORTED.into(),
         admissions: Some(Digest::of(b"admissions")),
         endpoints: EndpointsState {
@@ -236,6 +232,36 @@ fn blank_facts_round_trip() {
         quorum_size: None,
     };
     assert_eq!(decode(&to_gossip(&blank)).unwrap(), blank);
+}
+
+#[test]
+fn gossip_has_what_release_0_5_requires_of_its_peers() {
+    let mut facts = full_facts();
+    let report = Arc::make_mut(&mut facts.report);
+    (report.fleet_id, report.canary) = (None, None);
+    let values = to_gossip(&facts);
+    let required = ["issuers", "files", "origin", "tries"].map(|key| values[key].as_str());
+    assert_eq!(required, ["yes", "yes", "", "null"]);
+    let capabilities = r#"["unlimited_aliases","traffic_analysis","spec04","restore_hold","spec05","watches","request_overrides","large_fleets","#;
+    assert!(values["capabilities"].starts_with(capabilities));
+}
+
+#[test]
+fn only_versions_before_0_5_are_too_old() {
+    let mut values = to_gossip(&full_facts());
+    for (version, is_too_old) in [
+        ("0.1.0", true),
+        ("0.4.9", true),
+        ("0.5.0", false),
+        ("0.10.0-rc.1", false),
+        ("1.0.0", false),
+        // The version may arrive after the rest of the report.
+        ("", false),
+    ] {
+        values.insert("version".into(), version.into());
+        let report = decode(&values).unwrap().report;
+        assert_eq!(report.is_too_old(), is_too_old, "{version}");
+    }
 }
 
 /// Returns text that exceeds every limit. JSON escapes each `\u{1}` as six bytes.

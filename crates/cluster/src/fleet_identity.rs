@@ -102,7 +102,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if nodes().any(|node| node.committed_id.is_none()) {
             return FleetIdDecision::Keep;
         }
-        // Older agents compare only IDs. If the nodes applied different rules, both fleets could switch.
+        // Compare only IDs if a rank is unknown, as one of a later version is.
         let are_all_ranked = nodes().all(|node| node.rank.is_some());
         let claims = nodes().map(|node| (node.rank.filter(|_| are_all_ranked), node.committed_id));
         let (rank, winner) = claims.max().unwrap_or_default();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn higher_rank_wins_a_tie_unless_an_agent_is_too_old() {
+    fn higher_rank_wins_a_tie_unless_a_rank_is_unknown() {
         use FleetRank::{Joining, Shared, Standalone};
         let (lower_id, higher_id) = two_fleet_ids();
         for (lower_rank, higher_rank, member_count, winner) in [

@@ -821,10 +821,6 @@ impl Membership {
         report.is_new = !self.roster.is_established();
         report.fleet_id = self.documents.fleet_id();
         report.fleet_rank = Some(self.fleet_rank);
-        report.supports_fleet_ids = true;
-        report.supports_intermediate_ca = true;
-        report.supports_files = true;
-        report.supports_rollouts = true;
         report.capabilities = hafleet_model::report::Capability::SUPPORTED.into();
         facts.conflict_digests = self.documents.conflict_digests();
         facts

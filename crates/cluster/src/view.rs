@@ -332,18 +332,16 @@ impl View {
             .max_by_key(|&(fleet_id, count)| (count, fleet_id))
     }
 
-    /// Returns the live members whose agents are too old to support fleet IDs.
-    pub fn without_fleet_id_support(&self) -> impl Iterator<Item = &Member> {
+    /// Returns the live members whose agents are [too old](NodeReport::is_too_old), except removed nodes.
+    pub fn too_old(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
-        live.filter(|member| !member.report.supports_fleet_ids)
+        live.filter(|member| member.report.is_too_old())
     }
 
     /// Returns whether the next spec write may generate the fleet ID.
     pub fn can_generate_fleet_id(&self) -> bool {
         let mut members = self.members.iter();
-        self.has_quorum()
-            && members.all(|member| member.report.fleet_id.is_none())
-            && self.without_fleet_id_support().next().is_none()
+        self.has_quorum() && members.all(|member| member.report.fleet_id.is_none())
     }
 
     /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.

@@ -84,8 +84,8 @@ impl SpecSubstitute {
     /// Returns the fields of the node's report that describe this substitute. `outcome` is the result of applying it.
     /// `running_candidate` is the digest of the candidate that HAProxy runs.
     ///
-    /// A canary has no local configuration, but still reports a [`LocalConfiguration`]. Older agents do not know
-    /// [`CanaryState`], and would otherwise assume that the node runs the fleet's spec.
+    /// A canary has no local configuration, but still reports a [`LocalConfiguration`]. Peers and API clients
+    /// would otherwise assume that the node runs the fleet's spec.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,

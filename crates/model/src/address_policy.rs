@@ -13,7 +13,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The default ports of an agent's listeners. Agents up to 0.2.0 do not report all ports, so these are assumed.
+/// The default ports of an agent's listeners. They are assumed if a stored report lists no ports.
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.

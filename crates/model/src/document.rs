@@ -36,9 +36,6 @@ impl DocumentKind {
         Self::Blocks,
     ];
 
-    /// The kinds that every agent version supports. Newer kinds are sent only to peers that request them by name.
-    pub const LEGACY: [Self; 4] = [Self::Spec, Self::Endpoints, Self::Overrides, Self::Secrets];
-
     /// Returns the name used in the protocol, the store and command output.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -55,14 +55,14 @@ pub struct NodeReport {
     pub is_witness: bool,
     #[serde(default)]
     pub instance: Option<InstanceName>,
-    /// The public key with which secrets are encrypted for this node; `None` if the agent is too old to have a key.
+    /// The public key with which secrets are encrypted for this node.
     #[serde(default)]
     pub sealing_key: Option<String>,
     /// Why the node is unable to do the leader's work; `None` if it is able.
     #[serde(rename = "unfit")]
     pub unfit_reason: Option<String>,
     /// For each AWS or Kubernetes resource that the leader cannot access, whether this node can access it. The key is a
-    /// digest that identifies the resource. `None` from agents older than 0.4.0.
+    /// digest that identifies the resource. `None` until the agent has published its first results.
     #[serde(rename = "access", default)]
     pub resource_access: Option<BTreeMap<String, bool>>,
     /// Whether the node is still discovering its peers, because the agent has just started or has resumed after a
@@ -81,18 +81,9 @@ pub struct NodeReport {
     /// The ID of the fleet whose documents the node holds; `None` until a quorum has stored that ID.
     #[serde(rename = "origin", default)]
     pub fleet_id: Option<FleetId>,
-    /// `None` for agents before 0.5.0.
+    /// `None` in a stored report, and for a rank of a later version.
     #[serde(skip)]
     pub fleet_rank: Option<FleetRank>,
-    #[serde(rename = "knows_origins", default)]
-    pub supports_fleet_ids: bool,
-    #[serde(rename = "knows_issuers", default)]
-    pub supports_intermediate_ca: bool,
-    /// Whether the agent supports `files` in specs.
-    #[serde(rename = "knows_files", default)]
-    pub supports_files: bool,
-    /// The agent's capabilities that were introduced after release 0.3.0. Older capabilities have their own
-    /// `supports_*` fields. [`Self::supports`] checks both.
     #[serde(default)]
     pub capabilities: BTreeSet<Capability>,
     /// The term in which the node claims leadership.
@@ -105,16 +96,14 @@ pub struct NodeReport {
     /// `hafleet adopt`. While this field is set, no revision of the spec counts as applied on this node.
     #[serde(rename = "own_configuration", default)]
     pub local_config: Option<LocalConfiguration>,
-    /// The candidate that the node runs, or should run, as a canary. Older agents ignore this field. A canary therefore
-    /// also sets `local_config`, which tells those agents that the node does not run the fleet's spec.
+    /// The candidate that the node runs, or should run, as a canary. A canary also sets `local_config`, because it does
+    /// not run the fleet's spec.
     #[serde(rename = "tries", default)]
     pub canary: Option<CanaryState>,
     /// The digest of a candidate or local configuration that the node keeps running, because it rejects its desired spec.
     #[serde(rename = "outdated_substitute")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded_substitute: Option<Digest>,
-    #[serde(rename = "knows_rollouts", default)]
-    pub supports_rollouts: bool,
     pub endpoints: EndpointsState,
     pub data_plane: DataPlane,
     /// The backends in which the local HAProxy has servers that are not up.
@@ -145,12 +134,10 @@ pub struct NodeReport {
     /// For each CA, the CRL number of the newest certificate revocation list that the node holds.
     #[serde(default)]
     pub revocations: BTreeMap<String, u64>,
-    /// For each CA, a digest of all revocation lists that the node holds. Older agents leave this field empty, because
-    /// they keep only the newest list of each CA.
+    /// For each CA, a digest of all revocation lists that the node holds.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
-    /// A digest of the node's record of the certificates issued to users and nodes. `None` if that record is empty, or
-    /// if the agent is older than 0.4.0.
+    /// A digest of the node's record of the certificates issued to users and nodes. `None` if that record is empty.
     #[serde(default)]
     pub admissions: Option<Digest>,
     /// The address at which the agent accepts join tokens, if it accepts them.

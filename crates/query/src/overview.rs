@@ -194,10 +194,10 @@ fn column_lookup(cells: &[&str]) -> Option<impl Fn(&str) -> Option<u64>> {
 }
 
 impl Overview {
-    /// Returns a query that agents of all versions accept.
+    /// Returns the query for the rows.
     ///
-    /// The query omits the *node totals* (connections, request rate and errors), because older agents do not report
-    /// them. [`Overview::from_evaluation`] instead computes the totals from the frontend and backend rows.
+    /// The query omits the *node totals* (connections, request rate and errors).
+    /// [`Overview::from_evaluation`] instead computes the totals from the frontend and backend rows.
     ///
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
@@ -207,7 +207,7 @@ impl Overview {
     }
 
     /// Like [`Self::query`], but also requests the node totals. Unlike the rows, these totals include old HAProxy
-    /// processes that are draining or have exited. Older agents reject this query.
+    /// processes that are draining or have exited.
     ///
     /// # Errors
     /// See [`Self::query`].
@@ -262,7 +262,7 @@ impl Overview {
         })
     }
 
-    /// Parses the response to [`Overview::query`], whether or not the agent has honoured `parts_only`.
+    /// Parses the response to [`Overview::query`] with `parts_only`, which has no parts if too many nodes are missing.
     ///
     /// # Errors
     /// See [`Self::from_evaluation`].

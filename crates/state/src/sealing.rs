@@ -1,6 +1,6 @@
 //! The control loop that keeps the secrets *sealed* (encrypted with a fleet-wide key), and fetches that key from peers.
 //!
-//! Older agents cannot read sealed secrets, so a fleet may have plaintext revisions from before its upgrade.
+//! A store from an early release may still have plaintext revisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule};
-use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
+use crate::vault::{KeyChoice, Vault, VaultError};
 
 /// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
@@ -45,7 +45,6 @@ struct SealingInputs {
     /// The term, if this node is the leader. Writing the sealed secrets can fail if the term changes, so a new term
     /// triggers a retry.
     leader_term: Option<Term>,
-    all_support_sealing: bool,
     /// The number of live nodes. A node that becomes live may have a key that this node lacks.
     live_count: usize,
 }
@@ -54,7 +53,6 @@ impl SealingInputs {
     fn from_view(view: &View) -> Self {
         Self {
             leader_term: view.leadership.is_leader().then_some(view.leadership.term),
-            all_support_sealing: all_support_sealing(view),
             live_count: view.live_count(),
         }
     }
@@ -72,7 +70,7 @@ impl SealingLoop {
         }
     }
 
-    /// Seals the secrets if this node is the leader and all live nodes support sealing.
+    /// Seals the secrets if this node is the leader.
     async fn seal(&mut self) -> Outcome {
         // The current revision is plaintext, so mark an erasure as due. The erasure runs in a later round, once a
         // sealed revision has replaced the current revision.
@@ -80,9 +78,6 @@ impl SealingLoop {
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
             return Outcome::Idle("only the leader encrypts secrets");
-        }
-        if !all_support_sealing(&view) {
-            return Outcome::Idle("a live node runs a version that cannot read sealed secrets");
         }
         let _lock = self.fleet.secrets.replicated.lock().await;
         let Some(current) = self.fleet.secrets.document() else {
@@ -113,7 +108,7 @@ impl SealingLoop {
         });
         let written = written.await?;
         let revision = written.header.id.revision;
-        tracing::info!(%revision, key = ?sealed.key, "encrypted the fleet's secrets");
+        tracing::info!(%revision, key = %sealed.key, "encrypted the fleet's secrets");
         Ok(())
     }
 

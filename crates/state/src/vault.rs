@@ -3,7 +3,7 @@
 //! To *seal* the document is to encrypt it with a shared *fleet key*. The fleet key is in turn encrypted for each
 //! *recipient* (a node's public key). Sealing precedes replication, so plaintext is never stored or transmitted.
 //!
-//! Plaintext documents from older agents remain readable. [`crate::SealingLoop`] seals them and erases the plaintext.
+//! Plaintext documents in old stores remain readable. [`crate::SealingLoop`] seals them and erases the plaintext.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -52,8 +52,7 @@ pub enum KeyChoice {
 
 pub struct SealedBody {
     pub text: Zeroizing<String>,
-    /// The fleet key, or `None` if the body is plaintext because a live node does not support sealing.
-    pub key: Option<KeyId>,
+    pub key: KeyId,
     /// The nodes that can decrypt the fleet key.
     pub recipients: Vec<NodeId>,
 }
@@ -131,12 +130,6 @@ impl Vault {
 
     /// Encodes `secrets` as the revision that follows `current`, sealed for the connected nodes in `view`.
     ///
-    /// As an exception, the result is plaintext if all of the following hold:
-    ///
-    /// - `current` is not sealed.
-    /// - A live node is too old to support sealing.
-    /// - `secrets` include neither the intermediate CA nor the ACME account.
-    ///
     /// # Errors
     /// Fails if the key of `current` is missing or encryption fails.
     pub fn seal(
@@ -151,15 +144,7 @@ impl Vault {
             .filter(|body| SealedText::is_sealed(body))
             .map(SealedText::parse)
             .transpose()?;
-        let requires_sealing = secrets.intermediate_ca().is_some() || secrets.acme().is_some();
         let key = match (&current_sealed, choice) {
-            (None, _) if !all_support_sealing(view) && !requires_sealing => {
-                return Ok(SealedBody {
-                    text: secrets.body(),
-                    key: None,
-                    recipients: Vec::new(),
-                });
-            }
             (Some(sealed), KeyChoice::Current) => self.shared.keyring.lock().resolve_key(sealed)?,
             (None, _) | (Some(_), KeyChoice::New) => FleetKey::generate()?,
         };
@@ -168,7 +153,7 @@ impl Vault {
         let body = SealedText::seal(&secrets.body(), &key, &recipients, fleet)?;
         Ok(SealedBody {
             text: Zeroizing::new(body.to_json()),
-            key: Some(key.id()),
+            key: key.id(),
             recipients: recipients.into_keys().collect(),
         })
     }
@@ -222,12 +207,6 @@ impl KeyProvider for Vault {
         let sealed_key = self.shared.keyring.lock().share(&id, &recipient);
         Some(sealed_key.ok()?.to_string())
     }
-}
-
-/// Returns whether every live peer publishes a `sealing_key`. Agents that are too old to support sealing do not.
-pub(crate) fn all_support_sealing(view: &View) -> bool {
-    view.live_peers()
-        .all(|member| member.report.sealing_key.is_some())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use hafleet_cluster::machines::blank_report;
 use hafleet_cluster::{LeadershipStatus, Liveness, Member, Role};
 use hafleet_model::report::NodeReport;
-use hafleet_model::secrets::{CertificateName, Confidential, IntermediateCaKey};
+use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_model::{Digest, DocumentKind, Header, Revision, RevisionId, Term};
 use tempfile::TempDir;
 
@@ -47,12 +47,11 @@ impl Fixture {
         &vaults.find(|(id, _)| id.as_str() == name).unwrap().1
     }
 
-    /// Returns the first node's cluster view. The nodes in `legacy` act as older agents that do not support sealing.
-    fn view(&self, legacy: &[&str]) -> View {
+    /// Returns the first node's cluster view.
+    fn view(&self) -> View {
         let member = |(id, vault): &(NodeId, Vault)| Member {
             report: NodeReport {
-                sealing_key: (!legacy.contains(&id.as_str()))
-                    .then(|| vault.recipient().to_string()),
+                sealing_key: Some(vault.recipient().to_string()),
                 ..blank_report(id.clone(), 1, ([127, 0, 0, 1], 1).into())
             }
             .into(),
@@ -104,12 +103,12 @@ fn document(body: &str) -> Document {
 #[test]
 fn all_nodes_can_decrypt_and_no_plaintext_is_stored() {
     let fixture = Fixture::new(&["n1", "n2", "n3"]);
-    let view = fixture.view(&[]);
+    let view = fixture.view();
     let sealed = fixture
         .vault("n1")
         .seal(&secrets(), None, KeyChoice::Current, &view);
     let sealed = sealed.unwrap();
-    assert!(!sealed.text.contains(PLAINTEXT) && sealed.key.is_some());
+    assert!(!sealed.text.contains(PLAINTEXT));
     let document = document(&sealed.text);
     for (_, vault) in &fixture.vaults {
         assert_eq!(vault.read(Some(&document)).unwrap(), secrets());
@@ -121,66 +120,30 @@ fn all_nodes_can_decrypt_and_no_plaintext_is_stored() {
 }
 
 #[test]
-fn sealing_waits_until_all_live_nodes_support_it() {
+fn plaintext_from_an_old_store_is_read_and_then_sealed() {
     let fixture = Fixture::new(&["n1", "n2"]);
-    let vault = fixture.vault("n1");
-    // The secrets stay in plaintext while `n2` does not support sealing.
-    let plaintext = vault.seal(&secrets(), None, KeyChoice::Current, &fixture.view(&["n2"]));
-    let plaintext = plaintext.unwrap();
-    assert_eq!(plaintext.key, None);
-    let plaintext = document(&plaintext.text);
+    let (vault, plaintext) = (fixture.vault("n1"), document(&secrets().body()));
     assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
-
-    // As an exception, secrets that include an intermediate CA's key are sealed despite `n2`.
-    let mut with_intermediate_ca = secrets();
-    let intermediate_ca = IntermediateCaKey {
-        certificate: String::new(),
-        key: Confidential::new(PLAINTEXT),
-    };
-    with_intermediate_ca
-        .put_intermediate_ca(intermediate_ca)
-        .unwrap();
-    let mixed_view = fixture.view(&["n2"]);
-    let sealed = vault.seal(
-        &with_intermediate_ca,
-        Some(&plaintext),
-        KeyChoice::Current,
-        &mixed_view,
-    );
-    assert!(
-        sealed.unwrap().key.is_some(),
-        "the intermediate CA's key must never be stored in plaintext"
-    );
-
-    // Sealed secrets never revert to plaintext, even if an older agent joins.
     let sealed = vault.seal(
         &secrets(),
         Some(&plaintext),
         KeyChoice::Current,
-        &fixture.view(&[]),
+        &fixture.view(),
     );
-    let sealed = sealed.unwrap();
-    let current = document(&sealed.text);
-    let resealed = vault.seal(
-        &secrets(),
-        Some(&current),
-        KeyChoice::Current,
-        &fixture.view(&["n2"]),
-    );
-    assert_eq!(resealed.unwrap().key, sealed.key);
+    assert!(!sealed.unwrap().text.contains(PLAINTEXT));
 }
 
 #[test]
 fn joining_node_gets_the_key_from_a_peer() {
     let fixture = Fixture::new(&["n1", "n2"]);
     let (existing, joining) = (fixture.vault("n1"), fixture.vault("n2"));
-    let mut view = fixture.view(&[]);
+    let mut view = fixture.view();
     // Seal before `n2` has joined.
     view.members.truncate(1);
     let sealed = existing
         .seal(&secrets(), None, KeyChoice::Current, &view)
         .unwrap();
-    let (document, key) = (document(&sealed.text), sealed.key.unwrap());
+    let (document, key) = (document(&sealed.text), sealed.key);
     let error = joining.read(Some(&document)).unwrap_err();
     assert!(error.is_missing_key(), "{error}");
 
@@ -207,7 +170,7 @@ fn joining_node_gets_the_key_from_a_peer() {
 fn removed_node_cannot_decrypt_after_key_rotation() {
     let fixture = Fixture::new(&["n1", "removed"]);
     let vault = fixture.vault("n1");
-    let mut view = fixture.view(&[]);
+    let mut view = fixture.view();
     let sealed = vault
         .seal(&secrets(), None, KeyChoice::Current, &view)
         .unwrap();
@@ -231,7 +194,7 @@ fn removed_node_cannot_decrypt_after_key_rotation() {
 fn disconnected_node_is_not_a_recipient() {
     let fixture = Fixture::new(&["n1", "n2", "revoked"]);
     let vault = fixture.vault("n1");
-    let mut view = fixture.view(&[]);
+    let mut view = fixture.view();
     // The revoked node is disconnected but still live in gossip, because some peers do not know of the revocation yet.
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),

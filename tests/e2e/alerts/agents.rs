@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::path::PathBuf;
 use std::process::Command;
 
 use hafleet_tests::host::{hafleet_binary, repository_root};
@@ -84,6 +83,8 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.has_errors_on(&[1], 8080)),
 ];
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Scenarios that stop or replace an agent. They run one at a time, because they would interfere with each other.
 pub(crate) const RESTARTS: &[Scenario] = &[
     scenario("node-silent", |fixture| {
@@ -92,12 +93,26 @@ pub(crate) const RESTARTS: &[Scenario] = &[
     }),
     // The agents run different versions, as during an upgrade.
     scenario("versions-apart", |fixture| {
-        let node = fixture.fleet.node(3);
-        let mut settings = node.settings().clone();
-        settings.binary = binary_with_other_version(fixture.fleet);
-        node.terminate_agent();
-        node.start_agent_with(&settings);
+        let (prefix, last) = VERSION.split_at(VERSION.len() - 1);
+        let last = if last == "9" { "8" } else { "9" };
+        restart_with_version(fixture.fleet, &format!("{prefix}{last}"));
         Box::new(|| fixture.fleet.restart_agent(3))
+    }),
+    scenario("agent-too-old", |fixture| {
+        let fleet = fixture.fleet;
+        restart_with_version(fleet, &format!("{:0<1$}", "0.4.", VERSION.len()));
+        Box::new(move || {
+            let advice = ["upgrade n3 to 0.5.0"];
+            let status = fleet.client().run(&["status"]);
+            assert!(status.stdout.contains(advice[0]), "{status}");
+            let applied = fleet.client().apply(&fleet.spec("second"), &["--yes"]);
+            applied.expect_failure(crate::EXIT_REFUSED, &advice);
+            let maintenance = fleet
+                .client()
+                .run(&["maintenance", "start", "--backend", "app"]);
+            maintenance.expect_failure(crate::EXIT_REFUSED, &advice);
+            fleet.restart_agent(3);
+        })
     }),
     // An lb-agent client replaces the fleet's spec on one node with a local HAProxy configuration.
     scenario("own-configuration", |fixture| {
@@ -129,22 +144,22 @@ fn elb_config(fixture: &Fixture<'_>, number: usize, extra_config: &str) -> Strin
     format!("[elb]\nlisten = \"{address}:7442\"\n{extra_config}")
 }
 
-/// Returns a copy of the binary with a different version string of the same length.
-fn binary_with_other_version(fleet: &Fleet) -> PathBuf {
-    let copy = fleet.scratch().new_path("other-version");
-    let version = env!("CARGO_PKG_VERSION");
-    let (prefix, last) = version.split_at(version.len() - 1);
-    let last = if last == "9" { "8" } else { "9" };
-    let pattern = version.replace('.', "\\.");
+/// Restarts node 3 with a copy of the binary that reports `version`, which must be as long as [`VERSION`].
+fn restart_with_version(fleet: &Fleet, version: &str) {
+    let node = fleet.node(3);
+    let mut settings = node.settings().clone();
+    settings.binary = fleet.scratch().new_path("other-version");
+    let pattern = VERSION.replace('.', "\\.");
     let edit =
-        format!("LC_ALL=C sed 's/{pattern}/{prefix}{last}/g' \"$0\" > \"$1\" && chmod 755 \"$1\"");
+        format!("LC_ALL=C sed 's/{pattern}/{version}/g' \"$0\" > \"$1\" && chmod 755 \"$1\"");
     let status = Command::new("sh")
         .args(["-c", &edit])
         .arg(hafleet_binary())
-        .arg(&copy)
+        .arg(&settings.binary)
         .status();
     assert!(status.expect("sh starts").success());
-    copy
+    node.terminate_agent();
+    node.start_agent_with(&settings);
 }
 
 /// Returns the first line of the manual page `page` that contains `needle`.

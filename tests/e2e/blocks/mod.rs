@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::{has_command, previous_hafleet};
+use hafleet_tests::host::previous_hafleet;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::request::{RESPONSE_TIMEOUT, RequestError, http_get_from};
 use hafleet_tests::{CliClient, Fleet, disk, repeat_for, wait_for, wait_until};
@@ -414,16 +414,11 @@ fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
     }
 }
 
-/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 1 runs that binary. The older binary may not support
-/// blocks. In that case, no block can be added while node 1 leads, but nodes 2 and 3 must still enforce the existing
-/// blocks.
+/// If the variable `HAFLEET_PREVIOUS` names an older binary, node 1 runs that binary.
 #[test]
 #[ignore = "needs root"]
 fn blocks_survive_a_leader_of_the_previous_version() {
     let previous = previous_hafleet();
-    let lacks_blocks = previous
-        .as_deref()
-        .is_some_and(|program| !has_command(program, "block"));
     let fleet = Fleet::builder().settings(move |settings| {
         if settings.id == "n1"
             && let Some(previous) = &previous
@@ -433,17 +428,12 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     });
     let fleet = fleet.start();
     let attacker = fleet.add_external_host(1);
-    let enforcing_nodes: &[usize] = if lacks_blocks { &[2, 3] } else { &[1, 2, 3] };
 
     move_leadership_to_one_of(&fleet, &[2, 3]);
     fleet.apply_and_wait(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_for(2).run(&["block", network]);
-    // The command fails if a node cannot enforce the change.
-    let expected_code = if lacks_blocks { EXIT_FAILED } else { 0 };
-    let blocked = block(ATTACKER).expect_code(expected_code);
-    let warning = "not applied on n1: the agent is too old to enforce the blocklist";
-    assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
-    assert_blocked(&fleet, &attacker, enforcing_nodes);
+    block(ATTACKER).expect_code(0);
+    assert_blocked(&fleet, &attacker, &[1, 2, 3]);
 
     // Node 1 has the lowest ID, so it wins the next election.
     move_leadership_to_one_of(&fleet, &[1]);
@@ -452,26 +442,19 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
         fleet.client().run(&args).expect_code(0);
     }
-    assert_blocked(&fleet, &attacker, enforcing_nodes);
-    let output = block("203.0.113.7");
-    assert_eq!(
-        output.code,
-        Some(if lacks_blocks { EXIT_REFUSED } else { 0 }),
-        "{output}"
-    );
-    // `--owner waf` removes only the blocks that `waf` owns, so this block must remain. A leader that does not know
-    // `--owner` must reject the call, rather than ignore the option.
+    assert_blocked(&fleet, &attacker, &[1, 2, 3]);
+    block("203.0.113.7").expect_code(0);
+    // `--owner waf` removes only the blocks that `waf` owns, so this block must remain.
     let remove_if_owned_by_waf = ["block", "remove", ATTACKER, "--owner", "waf"];
-    let output = fleet.client_for(2).run(&remove_if_owned_by_waf);
-    assert!(
-        output.code == Some(0) || output.stderr.contains("upgrade it first"),
-        "{output}"
-    );
-    assert_blocked(&fleet, &attacker, enforcing_nodes);
+    fleet
+        .client_for(2)
+        .run(&remove_if_owned_by_waf)
+        .expect_code(0);
+    assert_blocked(&fleet, &attacker, &[1, 2, 3]);
 
     move_leadership_to_one_of(&fleet, &[2, 3]);
     let unblocked = fleet.client_for(2).run(&["unblock", ATTACKER]);
-    unblocked.expect_code(expected_code);
+    unblocked.expect_code(0);
     assert_served(&fleet, &attacker, &fleet.node_numbers());
     fleet.apply_and_wait(2, &fleet.spec("third"));
 }

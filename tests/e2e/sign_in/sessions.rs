@@ -4,13 +4,11 @@
 //! The client `job` signs in with a CI job's ID token. The spec configures an OIDC provider named `ci`, which maps that
 //! token to the user `deployer`.
 
-use std::fs;
 use std::process::Command;
 
 use hafleet_api::v1;
 use hafleet_identity::SigningRequest;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::release_0_3;
 use hafleet_tests::oidc::{FakeIssuer, merge};
 use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::traffic_watch::Watcher;
@@ -183,54 +181,4 @@ fn revocation_by_serial_does_not_affect_another_user_with_the_same_name() {
     namesake.run(&["nodes"]).expect_code(0);
     revoke("--person", "deployer").expect_code(0);
     wait_revoked(&namesake);
-}
-
-/// Only `make upgrade-test` runs this test.
-#[test]
-#[ignore = "needs root"]
-fn old_agent_blocks_sign_in_and_renews_no_session() {
-    let Some(previous) = release_0_3() else {
-        return;
-    };
-    // While node 3 runs the old agent, the fleet rejects a spec with `sign_in`.
-    let mut fleet = Fleet::builder().prepare();
-    let upgraded_settings = fleet.node(3).settings().clone();
-    fleet.node_mut(3).settings_mut().binary = previous;
-    fleet.start_agents();
-    fleet.create_intermediate_ca();
-    let issuer = FakeIssuer::start(fleet.outside(), fleet.outside_address());
-    let spec = fleet.spec_with_sign_in(&[short_lived_provider(&issuer)], issuer.ca_pem());
-    assert_ne!(fleet.wait_leader(), 3, "the lowest ID leads a new fleet");
-    let rejected = fleet.client().apply(&spec, &[]);
-    rejected.expect_failure(EXIT_REFUSED, &["upgrade n3"]);
-
-    // Upgrade node 3, so that the spec is accepted. Keep its old store aside for the downgrade below.
-    fleet.node(3).terminate_agent();
-    let old_store = fleet.scratch().new_path("old-store");
-    fs::rename(upgraded_settings.data_dir(), &old_store).unwrap();
-    fleet.node(3).start_agent_with(&upgraded_settings);
-    wait_until("the fleet accepts sign_in", FLEET_TIMEOUT, || {
-        fleet.client().apply(&spec, &[]).code == Some(0)
-    });
-    fleet.wait_sign_in_port(1);
-
-    // Downgrade node 3. Its old store has the intermediate CA, so the old agent is able to issue certificates. Even so,
-    // the old agent must not renew a session.
-    fleet.node(3).terminate_agent();
-    fs::remove_dir_all(upgraded_settings.data_dir()).unwrap();
-    fs::rename(&old_store, upgraded_settings.data_dir()).unwrap();
-    fleet.node(3).start_agent();
-    wait_until(
-        "the old agent can issue certificates",
-        FLEET_TIMEOUT,
-        || {
-            fleet
-                .status_of(3)
-                .is_ok_and(|status| !status.issuer.is_empty())
-        },
-    );
-    let job = fleet.client_as("job", &[1]);
-    let login = fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
-    login.expect_code(0);
-    assert_not_renewed_until_expiry(&fleet, &job, 3);
 }

@@ -7,7 +7,6 @@ use std::thread;
 use std::time::Duration;
 
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::host::{hafleet_binary, has_command, previous_hafleet};
 use hafleet_tests::request::RequestError;
 use hafleet_tests::teams::Service;
 use hafleet_tests::{Fleet, wait_until};
@@ -339,36 +338,4 @@ fn service_moves_from_the_spec_into_a_part_and_to_another_team() {
             .apply(&(part + "# ours\n"), &["--wait", "60s"])
             .expect_code(0);
     });
-}
-
-/// Runs only if the binary in `HAFLEET_PREVIOUS` has teams, but cannot change several parts at once.
-#[test]
-#[ignore = "needs root"]
-fn directory_is_rejected_by_an_older_leader() {
-    let is_relevant = |previous: &PathBuf| {
-        has_command(previous, "part") && !has_command(previous, "apply --prune")
-    };
-    if !previous_hafleet().is_some_and(|previous| is_relevant(&previous)) {
-        return;
-    }
-    let teams = TeamFleet::start(Fleet::builder().previous_version());
-    let (fleet, pay) = (&teams.fleet, Service::new("shop", "pay"));
-    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
-    fleet
-        .node(follower)
-        .restart_agent_with_binary(&hafleet_binary());
-    fleet.wait_formed();
-    assert_eq!(fleet.wait_leader(), leader);
-    let [cart, pay] = [&teams.cart, &pay].map(|service| service.part(fleet, NEW_PORT));
-    let path = checkout(fleet, &[("cart.yaml", &cart), ("pay.yaml", &pay)]);
-    for node in [leader, follower] {
-        let rejected = run(
-            &fleet.client_as("shop-ci", &[node]),
-            &format!("apply {path}"),
-        );
-        rejected
-            .expect_code(EXIT_REFUSED)
-            .expect_stderr(&["upgrade the fleet"]);
-    }
-    teams.assert_ports(OLD_PORT, OLD_PORT);
 }

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use hafleet_api::v1::{self, audit_record::Outcome};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, RootCa};
-use hafleet_tests::host::{hafleet_binary, has_command, previous_hafleet};
 use hafleet_tests::request::RequestError;
 use hafleet_tests::{Fleet, wait_until};
 
@@ -213,39 +212,4 @@ fn restored_backup_includes_parts_and_their_authors() {
     let parts = run(&fleet.client(), "part list").expect_code(0).stdout;
     assert_contains(&parts, &["shop/cart", "shop-ci", "blog/posts", "blog-ci"]);
     teams.deploy(&teams.cart, NEW_PORT);
-}
-
-/// Runs only if the binary in `HAFLEET_PREVIOUS` is older than version 0.4.0, which added teams.
-#[test]
-#[ignore = "needs root"]
-fn teams_are_rejected_until_all_agents_support_them() {
-    if previous_hafleet().is_none_or(|previous| has_command(&previous, "part")) {
-        return;
-    }
-    let fleet = Fleet::builder().previous_version().start();
-    let binary = hafleet_binary();
-    let upgrade = |number: usize| fleet.node(number).restart_agent_with_binary(&binary);
-    fleet.apply_and_wait(1, &fleet.spec("first"));
-    let spec = fleet.spec_with_teams("second", &TEAMS);
-    [1, 2].into_iter().for_each(upgrade);
-    fleet.wait_formed();
-    // Stop the last old agent, so that an upgraded agent becomes the leader. The stopped node is still in the fleet,
-    // so the leader must reject a spec with teams.
-    fleet.node(3).terminate_agent();
-    let leader = fleet.client_for(fleet.wait_leader());
-    let assert_rejected = || {
-        let rejected = leader.apply(&spec, &[]);
-        assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&["upgrade n3"]);
-    };
-    assert_rejected();
-    fleet.node(3).start_agent();
-    fleet.wait_formed();
-    assert_rejected();
-
-    upgrade(3);
-    wait_until("the fleet accepts teams", FLEET_TIMEOUT, || {
-        leader.apply(&spec, &[]).code == Some(0)
-    });
-    fleet.wait_served("second");
 }

@@ -320,23 +320,16 @@ impl DocRunner {
     /// Waits until `hafleet status` on lb1 reports no problems.
     #[track_caller]
     pub fn wait_healthy(&self) {
-        // Releases before 0.4.0 print "all is well". The upgrade test starts with such a release.
-        let summaries = [": healthy (as seen by lb1)", ": all is well, as lb1"];
-        self.wait_status_with_any("lb1", &summaries);
+        self.wait_status("lb1", ": healthy (as seen by lb1)");
     }
 
     #[track_caller]
     pub fn wait_status(&self, host: &str, fragment: &str) {
-        self.wait_status_with_any(host, &[fragment]);
-    }
-
-    #[track_caller]
-    fn wait_status_with_any(&self, host: &str, fragments: &[&str]) {
-        wait_for(&fragments.join(" or "), STATUS_TIMEOUT, || {
+        wait_for(fragment, STATUS_TIMEOUT, || {
             let status = self
                 .machine(host)
                 .run("env", &["HOME=/root", "hafleet", "status"]);
-            match fragments.iter().any(|part| status.text.contains(part)) {
+            match status.text.contains(fragment) {
                 true => Ok(()),
                 false => Err(status.text),
             }

@@ -7,7 +7,6 @@ use futures_util::future::{BoxFuture, join_all};
 use hafleet_changes::NodeStatistics;
 use hafleet_controllers::discovery::checks::CheckReader;
 use hafleet_discovery::checks::{CheckState, Checks};
-use hafleet_model::report::Capability;
 use hafleet_query::statistics::Columns;
 use hafleet_query::{PartialResultRequest, RowKind, Selection};
 
@@ -30,10 +29,9 @@ impl CheckReader for QueryApi {
         };
         Box::pin(async move {
             let view = self.fleet.view();
-            // Older agents do not apply a server's overrides to its new address, which would pass although it is drained.
-            let serving = view.live().filter(|member| {
-                member.report.data_plane.pid.is_some() && member.report.supports(Capability::Spec05)
-            });
+            let serving = view
+                .live()
+                .filter(|member| member.report.data_plane.pid.is_some());
             let queries = serving
                 .take(NODES)
                 .map(|member| self.query(&member.report.id, &request, TIMEOUT));

@@ -13,7 +13,6 @@ use hafleet_gateways::elb::{Elb, FleetSnapshot, Settings, stats_request};
 use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_identity::HttpIncoming;
 use hafleet_kit::block_in_place;
-use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
 use hafleet_model::spec::{LoadBalancer, load};
 use hafleet_model::{DocumentKind, Revision, Spec, with_causes};
@@ -104,8 +103,6 @@ impl Elb for ElbAdapter {
             endpoints: api.fleet.endpoints.newest().readable.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
-            // These nodes run agents older than 0.3.0, which cannot parse the spec fields that 0.3.0 added.
-            outdated_nodes: api.fleet.nodes_without(Capability::Spec03),
         })
     }
 
@@ -157,12 +154,9 @@ impl Elb for ElbAdapter {
 
     async fn catch_up(&self, commit: bool) -> Result<(), Failure> {
         let request = v1::ConfirmRevisionsRequest { commit };
-        let newest = match self.api.client().confirm_revisions(request).await {
-            Ok(response) => response.into_inner(),
-            // Leaders before 0.5.0 cannot confirm revisions.
-            Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(()),
-            Err(status) => return Err(Failure::Remote(Box::new(status))),
-        };
+        let response = self.api.client().confirm_revisions(request).await;
+        let response = response.map_err(|status| Failure::Remote(Box::new(status)))?;
+        let newest = response.into_inner();
         for (kind, revision) in [
             (DocumentKind::Spec, newest.spec),
             (DocumentKind::Secrets, newest.secrets),

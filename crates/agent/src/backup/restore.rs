@@ -16,7 +16,6 @@ use hafleet_controllers::blocklist::controller::BlocklistHandle;
 use hafleet_kit::{abridged, block_in_place};
 use hafleet_model::backup::Backup;
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::Capability;
 use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::{Diagnostic, Routing};
 use hafleet_model::{Overrides, Revision, Secrets, Spec};
@@ -118,7 +117,6 @@ fn check_target(
         let problem = "it is not the revision of the fleet's current spec; check `hafleet spec history`, then repeat the command";
         return Err(Failure::invalid("replaced_revision", problem));
     }
-    fleet.require(Capability::RestoreHold)?;
     // The backup's parts are not registered yet. They are checked when the spec is validated.
     let (admin_text, _) = split_parts(&backup.spec);
     fleet.require_for_spec(admin_text)
@@ -134,9 +132,6 @@ async fn restore_overrides(
     let fleet = &trust.fleet;
     let now_ms = now_ms();
     let mut restored = backup.overrides.clone().without_expired(now_ms);
-    if !restored.maintenance.is_empty() || !backup.blocks.user_agents.is_empty() {
-        fleet.require(Capability::RequestOverrides)?;
-    }
     // `removed` lists the nodes that were removed from the original fleet. Such a record revokes the node's
     // certificate. Drop the record in two cases:
     // - This fleet has another root CA, so it rejects the old certificate anyway.

@@ -246,7 +246,10 @@ impl<'a> HealthSnapshot<'a> {
         problems.extend(condition_problems(self.live_members()));
         problems.extend(unreadable_spec_problem(self.view));
         problems.extend(self.leader_eligibility_problem());
-        problems.extend(self.version_skew_problem());
+        problems.extend(
+            self.too_old_problem()
+                .or_else(|| self.version_skew_problem()),
+        );
         problems.extend(
             self.mixed_fleets_problem()
                 .or_else(|| self.conflict_problem()),
@@ -335,6 +338,23 @@ impl<'a> HealthSnapshot<'a> {
                 Level::Warning,
                 format!("Only {eligible} of {} nodes can be leader", live.len()),
             )
+        })
+    }
+
+    fn too_old_problem(&self) -> Option<Problem> {
+        let too_old: Vec<_> = self.view.too_old().collect();
+        let version = &too_old.first()?.report.version;
+        let nodes = node_ids(&too_old);
+        let names = format_names(&nodes);
+        let symptom = format!("Agents before 0.5.0 are unsupported: {names}");
+        Some(Problem {
+            nodes,
+            cause: format!(
+                "Spec changes are blocked beside version {}",
+                truncate_text(version)
+            ),
+            remedy: format!("upgrade {names} to 0.5.0, and then to this release"),
+            ..problem("agent-too-old", Level::Warning, symptom)
         })
     }
 

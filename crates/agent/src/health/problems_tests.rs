@@ -961,3 +961,21 @@ fn live_node_of_another_fleet_is_a_conflict() {
         [("conflict".into(), symptom.into())]
     );
 }
+
+#[test]
+fn only_a_live_agent_before_0_5_is_too_old() {
+    let (mut view, spec) = fleet();
+    let mut problems_with = |version: &str, liveness| {
+        Arc::make_mut(&mut view.members[2].report).version = version.to_owned();
+        view.members[2].liveness = liveness;
+        let problems = detect(&view, &spec, &Overrides::default()).into_iter();
+        let too_old = problems.filter(|problem| problem.id == "agent-too-old");
+        too_old
+            .flat_map(|problem| problem.nodes)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(problems_with("0.4.0", Liveness::Live), ["lb3"]);
+    assert!(problems_with("0.5.0", Liveness::Live).is_empty());
+    let reason = "no heartbeats received".to_owned();
+    assert!(problems_with("0.4.0", Liveness::Dead { reason }).is_empty());
+}

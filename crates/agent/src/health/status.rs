@@ -8,7 +8,7 @@
 //! | `held_revision` | The revision that a node has stored |
 //! | `issuer` | The serial number of the intermediate CA |
 //! | `judged` | Whether the agent fills in `problems`; always true in this version |
-//! | `origin`, `knows_origins` | The fleet ID; whether the agent supports fleet IDs |
+//! | `origin`, `knows_origins` | The fleet ID; always true in this version |
 //! | `own_configuration` | Set while a node runs a local configuration or a candidate instead of the fleet's spec |
 //! | `taken_out` | The servers that were already out of service when the agent took over HAProxy |
 //! | `tries` | The digest of the candidate spec that a canary runs |
@@ -393,7 +393,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         tries: string_or_empty(report.canary.map(|canary| canary.candidate)),
         new: report.is_new,
         origin: string_or_empty(report.fleet_id),
-        knows_origins: report.supports_fleet_ids,
+        knows_origins: true,
         answers: report.traffic_failures.map(Into::into),
         // `status_for` fills in the fields that do not come from the node's own report.
         leader: false,

@@ -224,16 +224,11 @@ impl RevocationStore {
     }
 
     fn out_of_sync_peers<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a NodeId> {
-        let revocations = self.credentials.revocations();
-        let (numbers, digests) = (revocations.numbers(), revocations.digests());
+        let digests = self.credentials.revocations().digests();
         let connected = view
             .live_peers()
             .filter(|peer| peer.link == Some(LinkState::Connected));
-        let out_of_sync = connected.filter(move |peer| match &peer.report.revocation_digests {
-            // Older agents report only the CRL numbers.
-            peer_digests if peer_digests.is_empty() => peer.report.revocations != numbers,
-            peer_digests => *peer_digests != digests,
-        });
+        let out_of_sync = connected.filter(move |peer| peer.report.revocation_digests != digests);
         out_of_sync.map(|peer| &peer.report.id)
     }
 
@@ -369,7 +364,7 @@ pub(crate) struct CrlSource {
     pub(crate) authority: String,
     /// The number of the peer's newest CRL from this CA.
     pub(crate) number: u64,
-    /// The digest of the peer's CRLs from this CA. Older agents report none.
+    /// The digest of the peer's CRLs from this CA.
     digest: Option<Digest>,
 }
 

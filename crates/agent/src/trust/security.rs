@@ -316,9 +316,8 @@ impl SecurityChecker {
         let texts = ProblemText {
             symptom: "The fleet has no identity, so another fleet's spec could replace its own"
                 .to_owned(),
-            cause: "An identity is assigned once all live agents support it and a quorum stores it"
-                .to_owned(),
-            remedy: "upgrade all agents, and make sure that a quorum is live".to_owned(),
+            cause: "An identity is assigned once a quorum stores it".to_owned(),
+            remedy: "make sure that a quorum is live".to_owned(),
         };
         Some(self.problem("fleet-nameless", Level::Warning, texts))
     }
@@ -346,8 +345,8 @@ impl SecurityChecker {
         (!SealedText::is_sealed(secrets.body())).then(|| {
             let texts = ProblemText {
                 symptom: "The private keys of TLS certificates are stored unencrypted".to_owned(),
-                cause: "A live agent is too old to read encrypted keys".to_owned(),
-                remedy: "upgrade all agents; the keys are then encrypted within a minute"
+                cause: "They come from the store of an early release".to_owned(),
+                remedy: "make sure that a quorum is live; the leader then encrypts the keys within a minute"
                     .to_owned(),
             };
             self.problem("secrets-open", Level::Warning, texts)

@@ -8,7 +8,6 @@ use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{Stopwatch, block_in_place};
-use hafleet_model::report::Capability;
 use hafleet_model::rollout::{Rollout, SpecPatch};
 use hafleet_model::spec::{Diagnostic, PartSelection};
 use hafleet_model::{Attachments, Document, Overrides, with_causes};
@@ -119,16 +118,6 @@ impl SpecWriter {
             author: rollout.provenance.author.clone(),
             reason,
         };
-        // In a rollout's *last wave*, the promoted candidate is monitored on all nodes. On an older agent, a new spec
-        // revision would end that monitoring.
-        if let Some(rollout) = self.fleet.promoted_rollout()
-            && self.fleet.require(Capability::Watches).is_err()
-        {
-            return Err(rejection(
-                &rollout,
-                "its last wave is being monitored".to_owned(),
-            ));
-        }
         let Some((rollout, candidate_text)) = self.fleet.rollout() else {
             return Ok(CandidateEffect::None);
         };

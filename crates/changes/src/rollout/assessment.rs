@@ -12,7 +12,7 @@ use hafleet_api::Failure;
 use hafleet_cluster::View;
 use hafleet_model::endpoints::SourceId;
 use hafleet_model::overrides::MaintenanceTarget;
-use hafleet_model::report::{ApplyState, Capability, DataPlaneHealth, NodeReport};
+use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeReport};
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::{Backend, LoadedSpec};
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
@@ -420,7 +420,7 @@ pub(crate) fn combine_analyses(
                 && !analysis.alarms.is_empty()
         })
     };
-    let live = balancers(view).filter(|report| report.supports(Capability::TrafficAnalysis));
+    let live = balancers(view);
     let analyses: Vec<_> = live
         .chain(silent.clone().filter(has_alarms))
         .map(|report| (&report.id, report.analysis_for(revision)))
@@ -550,7 +550,6 @@ mod tests {
         alarms: Vec<TrafficAlarm>,
     ) -> Member {
         let mut report = blank_report(id.parse().unwrap(), 1, ([192, 0, 2, 1], 7440).into());
-        report.capabilities.insert(Capability::TrafficAnalysis);
         report.analysis = Some(ChangeReport {
             revision,
             previous: None,

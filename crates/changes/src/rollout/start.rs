@@ -149,7 +149,6 @@ pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     match &report.local_config {
         _ if report.is_witness => invalid(format!("{id} is a witness and does not run HAProxy")),
         _ if !member.liveness.is_live() => invalid(format!("{id} is unreachable")),
-        _ if !report.supports_rollouts => Some(Failure::AgentTooOld(id.to_string())),
         Some(local_config) if report.canary.is_none() => Some(Failure::HasOwnConfiguration {
             node: id.clone(),
             own: format!(

@@ -113,9 +113,6 @@ impl Validator {
 
     /// Sends `request` to one voting member of each group, except the group of `checked_node`. `renderings` is `None`
     /// if all nodes have the same configuration.
-    ///
-    /// Skips agents that are too old to support rollouts. Such an agent would forward the request to the leader, or
-    /// fail to parse the spec.
     async fn check_other_groups(
         &self,
         checked_node: &NodeId,
@@ -127,8 +124,10 @@ impl Validator {
         let have_same_config =
             |a: &NodeId, b: &NodeId| renderings.is_none_or(|renderings| renderings.are_same(a, b));
         let mut groups: Vec<(Version, Vec<&Member>)> = Vec::new();
-        let others = view.members.iter().filter(|member| member.is_counted);
-        let others = others.filter(|member| !member.is_self && member.report.supports_rollouts);
+        let others = view
+            .members
+            .iter()
+            .filter(|member| member.is_counted && !member.is_self);
         for member in others {
             let id = &member.report.id;
             let Some(version) = effective_version(member) else {

@@ -158,8 +158,7 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
             .map(|address| address.to_string())
             .unwrap_or_default(),
     });
-    let response = client.admin.block_networks(request).await;
-    let response = response?.into_inner();
+    let response = client.admin.block_networks(request).await?.into_inner();
     report_block(
         &response,
         &truncated_list(&cidr_strings(&args.networks)),
@@ -262,8 +261,7 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let response = client.admin.unblock_networks(request).await;
-    let response = response?.into_inner();
+    let response = client.admin.unblock_networks(request).await?.into_inner();
     let names = truncated_list(&cidr_strings(&args.networks));
     let owner = args
         .owner

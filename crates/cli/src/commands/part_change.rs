@@ -1,7 +1,7 @@
 //! The variants of `plan` and `apply` for a team's parts.
 //!
-//! A single file uses `PlanPart` and `ApplyPart`. Several parts are never applied one at a time,
-//! because the states in between can fail requests or lift an access rule.
+//! A single file uses `PlanPart` and `ApplyPart`. Several parts are never applied one at a time, because the states in
+//! between can fail requests or lift an access rule.
 
 use hafleet_api::failure::is_rollout_in_progress;
 use hafleet_api::v1;

@@ -76,9 +76,8 @@ pub(super) async fn fetch(
         with_text: true,
         ..v1::ListPartsRequest::default()
     });
-    Ok(into_message(client.admin.list_parts(request).await)?
-        .parts
-        .pop())
+    let mut response = into_message(client.admin.list_parts(request).await)?;
+    Ok(response.parts.pop())
 }
 
 /// Fetches the parts of `team` at `revision` with their text. An empty `team` selects all teams.

@@ -44,7 +44,7 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// Normally the fleet IDs decide this, but a revision has no fleet ID if an older agent wrote or relayed it. Such a
+    /// Normally the fleet IDs decide this, but a revision has no fleet ID if it was written before its fleet had one. Such a
     /// revision is foreign if its `ancestry` goes back to sequence number 1 and shares no revision with `history`.
     pub(super) fn is_foreign(
         &self,

@@ -32,7 +32,7 @@ use crate::proto;
 use crate::proto::peer_server::Peer;
 use crate::proto::store_part::Content;
 use crate::storage::offload;
-use crate::view::View;
+use crate::view::{Member, View};
 use crate::write::PushQueue;
 
 /// The maximum length of the key ID and of the public key in a `share_key` request, in bytes.
@@ -61,7 +61,7 @@ pub struct PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    /// Receives one-way gossip from an older agent.
+    /// Receives a peer's gossip without sending any back.
     async fn gossip(
         &self,
         request: Request<Streaming<proto::Frame>>,
@@ -101,9 +101,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::HeadsRequest>,
     ) -> Result<Response<proto::HeadsReply>, Status> {
-        let (leader, _) = require_node_caller(&request)?;
+        let leader = self.require_supported_leader(&request)?;
         let term = wire::term(request.get_ref().term).map_err(invalid_message)?;
-        let caller_kinds = wire::known_kinds(&request.get_ref().kinds);
+        let caller_kinds = request.into_inner().kinds;
         let heads = self
             .run_handler(move |documents| handlers::heads(documents, &leader, term))
             .await?;
@@ -114,7 +114,7 @@ impl Peer for PeerService {
         Ok(Response::new(proto::HeadsReply {
             heads: heads
                 .into_iter()
-                .filter(|(kind, _)| caller_kinds.contains(kind))
+                .filter(|(kind, _)| caller_kinds.iter().any(|known| known == kind.as_str()))
                 .map(head)
                 .collect(),
         }))
@@ -146,7 +146,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::StoreDocumentRequest>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = require_node_caller(&request)?;
+        let leader = self.require_supported_leader(&request)?;
         let no_attachments = Vec::new();
         self.store(leader, request.into_inner(), no_attachments)
             .await
@@ -157,7 +157,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::StorePart>>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = require_node_caller(&request)?;
+        let leader = self.require_supported_leader(&request)?;
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.content);
         let Some(Content::Document(document)) = first else {
@@ -283,6 +283,21 @@ fn stream_error_status(stream_error: GossipStreamError) -> Status {
 }
 
 impl PeerService {
+    /// Returns the node that calls as the leader. Rejects an agent that is too old, because its writes would drop fields
+    /// that it does not know. Such an agent can still gossip and fetch documents, so its HAProxy keeps serving.
+    fn require_supported_leader<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
+        let (id, _) = require_node_caller(request)?;
+        match self.view.borrow().member(&id) {
+            Some(Member { report, .. }) if report.is_too_old() => {
+                Err(Status::permission_denied(format!(
+                    "{id} runs hafleet {}, which is too old for this fleet: upgrade it to 0.5.0 first",
+                    report.version
+                )))
+            }
+            _ => Ok(id),
+        }
+    }
+
     async fn store(
         &self,
         leader_id: NodeId,

@@ -30,6 +30,8 @@ use crate::{
     Cluster, ClusterConfig, ClusterError, Expect, Store, Timing, View, WriteRequest, proto,
 };
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// A running cluster node that serves the peer protocol on a loopback port.
 struct TestNode {
     ca: Arc<RootCa>,
@@ -58,12 +60,11 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// Builds a `heads` request, which asks a node to promise `term` and to return its newest revisions. The request lists
-/// no document kinds, like a request from an older agent.
+/// Builds a `heads` request, which asks a node to promise `term` and to return its newest revisions.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
-        kinds: Vec::new(),
+        kinds: vec!["spec".to_owned()],
     }
 }
 
@@ -75,15 +76,20 @@ impl TestNode {
     /// Starts a node called `me` as the only member of the fleet `shop`.
     async fn new() -> Self {
         let ca = Arc::new(RootCa::create(FleetName::new("shop").unwrap()).unwrap());
-        Self::start(ca, "me", Vec::new()).await
+        Self::start(ca, "me", Vec::new(), VERSION).await
     }
 
     /// Starts another node called `name`, which joins the fleet through this node.
     async fn join(&self, name: &str) -> Self {
-        Self::start(Arc::clone(&self.ca), name, vec![self.address.to_string()]).await
+        self.join_with_version(name, VERSION).await
     }
 
-    async fn start(ca: Arc<RootCa>, name: &str, seeds: Vec<String>) -> Self {
+    async fn join_with_version(&self, name: &str, version: &str) -> Self {
+        let seeds = vec![self.address.to_string()];
+        Self::start(Arc::clone(&self.ca), name, seeds, version).await
+    }
+
+    async fn start(ca: Arc<RootCa>, name: &str, seeds: Vec<String>, version: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let local_credentials =
@@ -92,6 +98,7 @@ impl TestNode {
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         let config = ClusterConfig {
             seeds,
+            version: version.to_owned(),
             timing: Timing {
                 // A leader rejects writes after a stall, which a busy machine can cause.
                 stall_threshold: Duration::from_secs(60),
@@ -314,17 +321,16 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
         &self,
         _: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
-        Err(Status::invalid_argument("gossip is rejected"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     type GossipBothWaysStream = ReceiverStream<Result<proto::Frame, Status>>;
 
-    /// Mimics an older agent that lacks this RPC.
     async fn gossip_both_ways(
         &self,
         _: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<Self::GossipBothWaysStream>, Status> {
-        Err(Status::unimplemented("there is no such method"))
+        Err(Status::invalid_argument("gossip is rejected"))
     }
 
     async fn heads(
@@ -338,7 +344,7 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
         &self,
         _: Request<proto::WhoLeadsRequest>,
     ) -> Result<Response<proto::WhoLeadsReply>, Status> {
-        Err(Status::unimplemented("there is no such method"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn store_document(

@@ -51,15 +51,6 @@ pub(crate) fn kind(text: &str) -> Result<DocumentKind, WireError> {
     text.parse().map_err(|error| invalid_field("kind", error))
 }
 
-/// Returns the document kinds that both this agent and the peer support. An older peer sends an empty list, which
-/// stands for [`DocumentKind::LEGACY`].
-pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
-    match kinds.is_empty() {
-        true => DocumentKind::LEGACY.into(),
-        false => kinds.iter().filter_map(|kind| kind.parse().ok()).collect(),
-    }
-}
-
 pub(crate) fn term(number: u64) -> Result<Term, WireError> {
     if number > MAX_TERM.0 {
         Err(invalid_field("term", "out of range"))

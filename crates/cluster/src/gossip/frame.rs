@@ -43,8 +43,6 @@ const MAX_GENERATION: u64 = 1 << 52;
 /// The maximum total size of a digest's entries. A message has at most 65,507 bytes. The rest is left for a delta, and
 /// holds at least three values.
 pub(crate) const MAX_DIGEST_LEN: usize = 62_000;
-/// The limit of agents before 0.5.0.
-pub(crate) const LEGACY_MAX_DIGEST_LEN: usize = 48_000;
 /// The maximum decompressed size of a message's values.
 const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
 /// The largest block that chitchat decompresses.

@@ -1,7 +1,7 @@
 //! Runs chitchat, the gossip library, over the fleet's mutual TLS connections.
 //!
 //! Chitchat is designed for UDP. This module instead sends each message as one *frame* of a streaming RPC
-//! (`Peer.Gossip`), so every sender is authenticated by its certificate.
+//! (`Peer.GossipBothWays`), so every sender is authenticated by its certificate.
 //!
 //! - [`frame`] validates messages, because some would make chitchat panic.
 //! - [`socket`] implements chitchat's `Transport` and `Socket`.
@@ -13,7 +13,7 @@ mod inbox;
 mod socket;
 mod update;
 
-pub(crate) use frame::{FrameError, FrameRules, LEGACY_MAX_DIGEST_LEN, MAX_DIGEST_LEN};
+pub(crate) use frame::{FrameError, FrameRules, MAX_DIGEST_LEN};
 pub(crate) use inbox::{FrameReceiver, GossipStreamError, Inbox};
 pub(crate) use socket::{FrameSender, GossipTransport};
 pub(crate) use update::UpdateEncoder;

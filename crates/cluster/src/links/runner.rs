@@ -12,15 +12,14 @@ use rand::RngExt as _;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::{LinkStatus, Links, QUEUE_LEN, gossip_frame};
 use crate::clock;
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::gossip::GossipStreamError;
-use crate::proto;
 use crate::view::{ConnectionSide, LinkState};
 
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
@@ -116,7 +115,7 @@ impl LinkRunner {
         while self.frames.try_recv().is_ok() {}
         let reconnect = Arc::clone(&self.reconnect);
         let result = tokio::select! {
-            result = self.gossip_both_ways(channel.clone(), peer) => result,
+            result = self.gossip_both_ways(channel, peer) => result,
             () = reconnect.notified() => {
                 // RPCs keep using the old connection until the new one is established.
                 let mark_connecting = |status: &mut LinkStatus| status.state = LinkState::Connecting;
@@ -124,10 +123,6 @@ impl LinkRunner {
             }
         };
         let reason = match result {
-            Err(status) if status.code() == Code::Unimplemented => {
-                // The peer is an older agent that supports only one-way gossip.
-                self.gossip_one_way(channel).await
-            }
             Err(status) => status.message().to_owned(),
             Ok(()) => CLOSED_BY_PEER.to_owned(),
         };
@@ -144,24 +139,19 @@ impl LinkRunner {
         });
     }
 
-    /// Creates a stream of frames for the peer. Its first frame, the *opening*, advertises this node's address.
-    fn open_outgoing_stream(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
-        let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
-        // A new channel always has capacity.
-        let _ = outgoing.try_send(wire::opening(self.links.local_address));
-        (outgoing, ReceiverStream::new(stream))
-    }
-
     /// Exchanges gossip in both directions until either side closes the stream.
     ///
     /// # Errors
-    /// Returns the status that ended the stream. Agents that support only one-way gossip return `UNIMPLEMENTED`.
+    /// Returns the status that ended the stream.
     async fn gossip_both_ways(
         &mut self,
         channel: Channel,
         peer: Option<NodeId>,
     ) -> Result<(), Status> {
-        let (outgoing, stream) = self.open_outgoing_stream();
+        let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
+        // The first frame advertises this node's address. A new channel always has capacity.
+        let _ = outgoing.try_send(wire::opening(self.links.local_address));
+        let stream = ReceiverStream::new(stream);
         let mut client = peer_client(channel);
         let (links, address) = (Arc::clone(&self.links), self.address);
         let receive = async {
@@ -184,26 +174,6 @@ impl LinkRunner {
         loop {
             tokio::select! {
                 result = &mut receive => return result,
-                Some(frame) = self.frames.recv() => {
-                    // Gossip tolerates loss, so the frame is dropped if the queue is full.
-                    let _ = outgoing.try_send(gossip_frame(frame));
-                }
-            }
-        }
-    }
-
-    /// Sends one-way gossip to an older agent, and returns the reason why the stream ended.
-    async fn gossip_one_way(&mut self, channel: Channel) -> String {
-        let (outgoing, stream) = self.open_outgoing_stream();
-        let mut client = peer_client(channel);
-        let call = client.gossip(stream);
-        tokio::pin!(call);
-        loop {
-            tokio::select! {
-                result = &mut call => return match result {
-                    Ok(_) => CLOSED_BY_PEER.to_owned(),
-                    Err(status) => status.message().to_owned(),
-                },
                 Some(frame) = self.frames.recv() => {
                     // Gossip tolerates loss, so the frame is dropped if the queue is full.
                     let _ = outgoing.try_send(gossip_frame(frame));

@@ -4,6 +4,7 @@
 use hafleet_model::report::NodeReport;
 use redb::{ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::{Store, StoreError};
 
@@ -16,6 +17,18 @@ pub struct KnownMember {
     pub report: NodeReport,
     /// The Unix time at which the peer was last seen live.
     pub last_seen_ms: i64,
+}
+
+impl KnownMember {
+    /// Adds the flags without which 0.5.0, after a downgrade, would reject most specs while this member is down.
+    fn to_json(&self) -> serde_json::Result<String> {
+        let mut member = serde_json::to_value(self)?;
+        if let Some(Value::Object(report)) = member.get_mut("report") {
+            let flags = ["origins", "issuers", "files", "rollouts"];
+            report.extend(flags.map(|flag| (format!("knows_{flag}"), Value::Bool(true))));
+        }
+        Ok(member.to_string())
+    }
 }
 
 impl Store {
@@ -39,10 +52,7 @@ impl Store {
         self.write(|transaction, _| {
             let mut table = transaction.open_table(MEMBERS)?;
             for member in updated {
-                table.insert(
-                    member.report.id.as_str(),
-                    serde_json::to_string(member)?.as_str(),
-                )?;
+                table.insert(member.report.id.as_str(), member.to_json()?.as_str())?;
             }
             for id in expired {
                 table.remove(id.as_str())?;

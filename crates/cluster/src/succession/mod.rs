@@ -5,8 +5,7 @@
 //! reach. If a quorum can reach no leader, and that quorum promises the next term to the node, the node claims that
 //! term. If only this node has lost its connection, it keeps following the leader.
 //!
-//! Agents up to 0.2.0 cannot report which leader they reach. If too few peers respond, the node waits for the normal
-//! election delay in [`crate::leadership`].
+//! If too few peers respond, the node waits for the normal election delay in [`crate::leadership`].
 
 pub mod rules;
 mod runner;

@@ -109,9 +109,9 @@ fn attempt_reports_a_leader_that_a_peer_can_still_reach() {
         succession.on_leader_response(&id("c"), Ok(NO_LEADER)),
         SuccessionAction::Wait
     );
-    let old_agent_response = Err(PeerCallError::Failed("Unimplemented".to_owned()));
+    let failure = Err(PeerCallError::Failed("connection reset".to_owned()));
     assert_eq!(
-        succession.on_leader_response(&id("d"), old_agent_response),
+        succession.on_leader_response(&id("d"), failure),
         SuccessionAction::Finish(SuccessionOutcome::LeaderReachable(id("e")))
     );
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_kit::transfer;
-use hafleet_model::report::Capability;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -166,13 +165,7 @@ impl PushTask {
     async fn run(&self) -> Option<PushStatus> {
         let Self { peer, revision, .. } = self;
         let document = &revision.document;
-        let accepts_patches = self
-            .view
-            .borrow()
-            .member(peer)?
-            .report
-            .supports(Capability::LargeFleets);
-        let mut patch = revision.patch.as_deref().filter(|_| accepts_patches);
+        let mut patch = revision.patch.as_deref();
         let mut push = Push::new(Arc::clone(&revision.ancestry));
         loop {
             let body_len = patch.map_or(document.body().len(), <[u8]>::len);

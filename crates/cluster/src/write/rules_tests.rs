@@ -274,16 +274,6 @@ fn implausible_term_is_neither_promised_nor_learned() {
     assert!(matches!(step, WriteStep::Append), "{step:?}");
 }
 
-/// Returns a view of the nodes `names`, in which all agents except `old_agents` support fleet IDs.
-fn view_with_old_agents(names: &[&str], old_agents: &[&str]) -> Arc<View> {
-    let mut view = View::clone(&fleet_view(names, Term(1)));
-    for member in &mut view.members {
-        let report = Arc::make_mut(&mut member.report);
-        report.supports_fleet_ids = !old_agents.contains(&report.id.as_str());
-    }
-    Arc::new(view)
-}
-
 #[test]
 fn fleet_id_is_persisted_once_a_quorum_stores_it() {
     let directory = tempfile::tempdir().unwrap();
@@ -299,34 +289,29 @@ fn fleet_id_is_persisted_once_a_quorum_stores_it() {
         let (_, document) = write(view, force);
         document.header().fleet_id
     };
-    let (upgraded, mixed) = (
-        view_with_old_agents(&names, &[]),
-        view_with_old_agents(&names, &["c"]),
-    );
+    let view = fleet_view(&names, Term(1));
 
-    // No ID is generated while an old agent is live.
-    assert_eq!(fleet_id_of_write(&mixed, UNFORCED), None);
     assert_eq!(
-        fleet_id_of_write(&upgraded, FORCED),
+        fleet_id_of_write(&view, FORCED),
         None,
         "a forced write does not generate a fleet ID"
     );
-    let (first, document) = write(&upgraded, UNFORCED);
+    let (first, document) = write(&view, UNFORCED);
     let generated = document.header().fleet_id;
     assert!(generated.is_some());
 
     // The node persists the fleet ID only once a quorum has stored a revision with it. Until then, writes reuse the ID.
-    let uncommitted = first.finish(&document, &upgraded, Vec::new());
+    let uncommitted = first.finish(&document, &view, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
     assert_eq!(documents.fleet_id(), None);
-    let (second, document) = write(&upgraded, UNFORCED);
+    let (second, document) = write(&view, UNFORCED);
     assert_eq!(document.header().fleet_id, generated);
-    let committed = second.finish(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
+    let committed = second.finish(&document, &view, vec![NodeId::new("b").unwrap()]);
     second.commit_fleet_id(&documents, &committed).unwrap();
     assert_eq!(documents.fleet_id(), generated);
 
-    // Every later write carries the ID, even a forced write while an old agent is live.
-    assert_eq!(fleet_id_of_write(&mixed, FORCED), generated);
+    // Every later write carries the ID, even a forced write.
+    assert_eq!(fleet_id_of_write(&view, FORCED), generated);
 }
 
 #[test]

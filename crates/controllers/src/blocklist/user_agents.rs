@@ -5,7 +5,6 @@ use hafleet_api::overrides::parse_duration;
 use hafleet_api::{Failure, v1};
 use hafleet_model::blocks::{MAX_USER_AGENT_BLOCKS, UserAgentText};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::Capability;
 use tonic::Request;
 
 use super::controller::BlocklistHandle;
@@ -29,7 +28,7 @@ pub async fn block(
         );
         return Err(Failure::invalid("text", problem).into());
     }
-    blocklist.fleet.require(Capability::RequestOverrides)?;
+    blocklist.fleet.require_supported_agents()?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("block user agent {:?}", text.as_str());
     let written = blocklist.change_blocks(&intent, &summary, &audit, |blocks, now_ms| {

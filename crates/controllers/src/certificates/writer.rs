@@ -10,7 +10,6 @@ use hafleet_api::call::WriteIntent;
 use hafleet_dataplane::Renderer;
 use hafleet_haproxy::{CheckError, ToolError};
 use hafleet_identity::{Bundle, Credentials, IntermediateCa};
-use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, IntermediateCaKey};
 use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, DocumentKind, Secrets, with_causes};
@@ -147,11 +146,7 @@ impl CertificateWriter {
             let mut secrets = self.fleet.secrets.vault.read(Some(&current))?;
             rotate_account_key(&mut secrets)?;
             let body = self.seal(&secrets, Some(&current), KeyChoice::New)?;
-            let key = body.key.as_ref().ok_or_else(|| {
-                invalid(
-                    "a live node runs a version that cannot read encrypted secrets; upgrade it first",
-                )
-            })?;
+            let key = &body.key;
             let nodes: Vec<_> = body.recipients.iter().map(ToString::to_string).collect();
             let comment = match intent.comment.as_str() {
                 "" => format!("new key {key}, for {}", nodes.join(", ")),
@@ -177,7 +172,7 @@ impl CertificateWriter {
     ///
     /// # Errors
     /// Fails if `credentials` do not trust the new CA, if the new CA is a per-node CA instead of a fleet-wide CA, or if
-    /// a live agent does not support intermediate CAs.
+    /// a live agent is too old.
     pub async fn put_intermediate_ca(
         &self,
         intermediate_ca: &IntermediateCa,
@@ -193,7 +188,7 @@ impl CertificateWriter {
             return Err(invalid(problem.to_owned()));
         }
         self.fleet.require_leader()?;
-        self.fleet.require(Capability::IntermediateCa)?;
+        self.fleet.require_supported_agents()?;
         let secrets = self.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
         let stored_key = secrets.intermediate_ca();
         let stored_ca =
@@ -316,7 +311,6 @@ impl CertificateWriter {
         is_issued && entries.any(|entry| entry.name() == name.as_str())
     }
 
-    /// Serializes `secrets`, and encrypts them unless they must stay in plaintext for an older agent.
     fn seal(
         &self,
         secrets: &Secrets,

@@ -9,8 +9,7 @@ use hafleet_state::{Fleet, Peer};
 use super::requests::DnsHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The delay after a failed poll. The delay is long because a leader older than version 0.4.0 denies every poll, and
-/// records each denial in its audit log.
+/// The delay after a failed poll.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Withdrawal {

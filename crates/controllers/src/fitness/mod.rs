@@ -151,7 +151,7 @@ fn fit_peers(view: &View) -> impl Iterator<Item = &Member> {
     peers.filter(|peer| peer.liveness == Liveness::Live && peer.report.unfit_reason.is_none())
 }
 
-/// Returns why `member` cannot parse its spec. Agents up to 0.4.0 never report this, and are assumed to parse it.
+/// Returns why `member` cannot parse its spec.
 pub(crate) fn spec_error(member: &Member) -> Option<&String> {
     member.report.conditions.get(&NodeCondition::SpecUnreadable)
 }

@@ -141,7 +141,7 @@ fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)>
 }
 
 /// Returns whether any peer can access `resource`. Only peers that are directly reachable and fit to lead count. An
-/// older agent does not report `resource_access`, and is assumed to have access.
+/// agent that has not reported `resource_access` yet is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     super::fit_peers(view).any(|peer| {

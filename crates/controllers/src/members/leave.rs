@@ -13,9 +13,8 @@ use hafleet_api::overrides::OverrideWrite;
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::View;
 use hafleet_dataplane::LocalNode;
-use hafleet_model::{DocumentKind, NodeId};
+use hafleet_model::DocumentKind;
 use hafleet_state::Fleet;
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Response};
@@ -27,9 +26,6 @@ const UNFIT_REASON: &str = "it is leaving the fleet";
 
 /// How long to wait for this node to step down after it has declared itself unfit.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long the leader waits for gossip to show that the leaving node is unfit.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Signals the agent to exit once this node has left the fleet. Clones share the same state.
 #[derive(Debug, Clone, Default)]
@@ -106,26 +102,8 @@ pub async fn accept(
     let audit = audit_context(&request);
     let author = author(&request)?;
     audit.set_subject(node.as_str());
-    wait_until_unfit(&local.fleet, &node).await?;
     let write = OverrideWrite::leave(author, node, request.into_inner());
     write_override(local, write, None, &audit).await
-}
-
-/// Waits until `node` reports itself unfit to lead, as every leaving node does.
-///
-/// A forwarded `AcceptLeave` does not prove that `node` is leaving. An agent of version 0.2.0 also forwards that call
-/// if a user sends it. This check keeps the leader from removing such an agent's node.
-async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
-    let mut view = fleet.cluster.view();
-    let unfit_reason = |view: &View| view.member(node)?.report.unfit_reason.clone();
-    let unfit = view.wait_for(|view| unfit_reason(view).is_some());
-    let result = tokio::time::timeout(GOSSIP_TIMEOUT, unfit).await;
-    result.map(drop).map_err(|_| {
-        Failure::TimedOut(format!(
-            "{node} has not announced that it is leaving and remains a member; run `hafleet \
-                 node leave {node}` to remove it"
-        ))
-    })
 }
 
 /// Waits until this node has stepped down, then asks the leader to record this node's removal.

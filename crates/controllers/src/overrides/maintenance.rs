@@ -6,7 +6,6 @@ use hafleet_api::{Failure, access, v1};
 use hafleet_dataplane::LocalNode;
 use hafleet_haproxy::elb;
 use hafleet_model::overrides::{Maintenance, MaintenanceTarget};
-use hafleet_model::report::Capability;
 use hafleet_model::spec::Mode;
 use hafleet_state::Fleet;
 use tonic::Request;
@@ -41,7 +40,7 @@ pub async fn set(
     let target = target?;
     fleet.require_leader()?;
     if request.start.is_some() {
-        fleet.require(Capability::RequestOverrides)?;
+        fleet.require_supported_agents()?;
     }
     // An override can be ended even if its backend no longer exists.
     if let Some(problem) =

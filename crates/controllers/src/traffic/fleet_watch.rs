@@ -193,17 +193,9 @@ impl<A: Admin> FleetWatch<A> {
 impl Context {
     /// Reads the stream of node `id`, and reconnects whenever it fails.
     async fn follow_node<A: Admin>(self: Arc<Self>, mut client: InProcessClient<A>, id: NodeId) {
-        let generation = || {
-            self.fleet
-                .view()
-                .member(&id)
-                .map(|member| member.report.generation)
-        };
         loop {
-            let generation_at_attempt = generation();
             let Err(error) = Box::pin(self.read_stream(&mut client, &id)).await;
             let reason = match error.code() {
-                Code::Unimplemented => "the agent is too old to capture traffic; upgrade it",
                 Code::PermissionDenied | Code::ResourceExhausted => error.message(),
                 _ => "the agent is unreachable; see `hafleet status`",
             };
@@ -212,12 +204,6 @@ impl Context {
                 node.mark_disconnected(reason);
             }
             match error.code() {
-                // The agent is too old. Retry only after it has restarted, because it may have been upgraded then.
-                Code::Unimplemented => {
-                    while generation() == generation_at_attempt {
-                        sleep(RETRY_DELAY).await;
-                    }
-                }
                 Code::PermissionDenied | Code::ResourceExhausted => {
                     sleep(RETRY_DELAY_AFTER_REJECTION).await;
                 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use hafleet_api::v1;
 use hafleet_api::v1::spec_edit::Action;
-use hafleet_api::{Failure, v1};
 use hafleet_model::spec::load_balancer::{Listener, Protocol, certificate_name};
 use hafleet_model::spec::{LoadBalancer, validate_load_balancer};
 use jiff::Timestamp;
@@ -84,31 +84,6 @@ pub(super) fn validate(balancers: &[LoadBalancer]) -> Result<(), ElbError> {
         true => ElbError::invalid_configuration(message),
         false => ElbError::invalid(message),
     })
-}
-
-/// Rejects a change that adds the spec's first *exclusion* while a live agent is too old to support exclusions. Such an
-/// agent would reject the new spec and all later specs.
-///
-/// An exclusion is an entry in a load balancer's `except_instances`, `except_zones` or `except_subnets`.
-pub(super) fn check_agent_support(
-    fleet: &FleetSnapshot,
-    changed: &[LoadBalancer],
-) -> Result<(), ElbError> {
-    let has_exclusions = |balancer: &LoadBalancer| {
-        let lists = [
-            &balancer.except_instances,
-            &balancer.except_zones,
-            &balancer.except_subnets,
-        ];
-        lists.into_iter().any(|list| !list.is_empty())
-    };
-    let had_exclusions = fleet.spec().load_balancers.iter().any(has_exclusions);
-    let is_first_use = !had_exclusions && changed.iter().any(has_exclusions);
-    if !is_first_use || fleet.outdated_nodes.is_empty() {
-        return Ok(());
-    }
-    let outdated = Failure::AgentTooOld(fleet.outdated_nodes.join(", "));
-    Err(ElbError::invalid_configuration(outdated.to_string()))
 }
 
 type ActionHandler = fn(&Form, &FleetSnapshot, &mut LoadBalancer) -> Result<Value, ElbError>;

@@ -19,7 +19,6 @@ fn snapshot(text: &str) -> FleetSnapshot {
         endpoints: Arc::default(),
         certificates: ["www.pem".to_owned()].into(),
         address: "192.0.2.1".to_owned(),
-        outdated_nodes: Vec::new(),
     }
 }
 
@@ -344,16 +343,8 @@ fn deregistering_an_instance_or_disabling_a_zone_is_reversible() {
     let (disable, enable) = (zone_request("Disable", "a"), zone_request("Enable", "a"));
     let (balancers, _) = apply_requests(&fleet, &[&disable]).unwrap();
     assert!(balancers[0].excludes(&endpoint("i-000000a1")));
-    // Disabling a zone sets `except_zones`, which old agents do not know. The change is therefore rejected while the
-    // fleet has such an agent.
-    fleet.outdated_nodes = vec!["lb2".to_owned()];
-    let error = check_agent_support(&fleet, &balancers).unwrap_err();
-    assert!(error.message.contains("upgrade lb2"), "{error:?}");
-
-    // Enabling the zone again empties `except_zones`, so the old agent no longer blocks the change.
     let (balancers, _) = apply_requests(&fleet, &[&disable, &enable]).unwrap();
     assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
-    check_agent_support(&fleet, &balancers).unwrap();
 
     // At least one zone must stay enabled.
     let last_zone_error =

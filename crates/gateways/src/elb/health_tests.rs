@@ -61,7 +61,6 @@ impl Elb for MockAgent {
             }),
             certificates: BTreeSet::new(),
             address: String::new(),
-            outdated_nodes: Vec::new(),
         })
     }
 

@@ -135,8 +135,6 @@ pub struct FleetSnapshot {
     pub certificates: BTreeSet<String>,
     /// The address to report as a load balancer's `DNSName` if the spec publishes no DNS record for it.
     pub address: String,
-    /// Live nodes whose agents are too old to support a load balancer's exclusion fields, such as `except_instances`.
-    pub outdated_nodes: Vec<String>,
 }
 
 impl FleetSnapshot {
@@ -397,7 +395,6 @@ impl ApiState {
             }
             let changed = change::changed(&snapshot.spec().load_balancers, balancers);
             change::validate(&changed)?;
-            change::check_agent_support(&snapshot, &changed)?;
             let addresses = self.agent.address_context(&changed).await;
             instances::check_addresses(&snapshot, &addresses, changed)?;
             let comment = audit_subject(action, form);

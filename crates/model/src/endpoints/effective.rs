@@ -68,7 +68,7 @@ pub fn add_servers<'a>(
     let added: Vec<_> = endpoints
         .iter()
         .filter(|endpoint| !static_names.contains(&endpoint.name))
-        // Leaders running 0.2.0 or earlier do not filter out forbidden addresses.
+        // The endpoints may predate the agent that now listens on an address.
         .filter(|endpoint| !agents.check(endpoint.socket_addr()).is_forbidden())
         // After a team's grant shrinks, the endpoints still list servers outside it until the leader updates them.
         .filter(is_granted)

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::Spanned;
 use serde_saphyr::budget::{Budget, BudgetBreach};
@@ -226,17 +226,6 @@ pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
     }
     let root = parse_with_positions(text, max_values)?;
     Ok(root.value.to_value())
-}
-
-/// Returns whether `text`, a valid spec, has more aliases, anchors or merge keys than agents before 0.4.0 accept.
-pub fn needs_unlimited_aliases(text: &str) -> bool {
-    let mut old_budget = budget(MAX_SPEC_VALUES);
-    old_budget.max_aliases = 50_000;
-    old_budget.max_anchors = 50_000;
-    old_budget.max_merge_keys = 10_000;
-    old_budget.enforce_alias_anchor_ratio = true;
-    // A text without `&` (anchors) and `<` (merge keys) cannot exceed these limits, so skip parsing it.
-    text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, old_budget).is_err()
 }
 
 /// Counts the YAML nodes in `value`, including keys and `value` itself.

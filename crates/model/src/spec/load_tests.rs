@@ -215,14 +215,7 @@ fn anchor_can_be_used_any_number_of_times() {
         let aliases = vec!["*office"; aliases].join(", ");
         format!("version: 1\nvars: {{office: &office 192.0.2.0/24, all: [{aliases}]}}\n")
     };
-    // Older agent versions allow only about 100 aliases of a single anchor.
-    for (aliases, rejected_by_older_agents) in [(99, false), (101, true), (60_000, true)] {
-        load(&spec(aliases)).unwrap();
-        assert_eq!(
-            needs_unlimited_aliases(&spec(aliases)),
-            rejected_by_older_agents
-        );
-    }
+    load(&spec(60_000)).unwrap();
 }
 
 #[test]

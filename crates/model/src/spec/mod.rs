@@ -92,9 +92,7 @@ pub use host::{HostPattern, host_covers, normalize_host};
 pub use https::Https;
 pub use incremental::{item_line_range, load_incremental, server_line_range};
 pub use kubernetes::{KubernetesAddress, KubernetesSource, ServicePort, Via, is_kubernetes_name};
-pub use load::{
-    LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, parse_yaml,
-};
+pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, parse_yaml};
 pub use load_balancer::LoadBalancer;
 pub use loss::{removed_servers, service_losses};
 pub use message_size::Growth;

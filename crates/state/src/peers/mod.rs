@@ -219,12 +219,7 @@ impl Peer {
             .admin
             .list_blocks(request_with_timeout(message, SHORT_TIMEOUT))
             .await;
-        let response = response.map_err(|status| match status.code() {
-            tonic::Code::Unimplemented => {
-                "the agent is too old to enforce the blocklist; upgrade it".to_owned()
-            }
-            _ => status_message(&status),
-        });
+        let response = response.map_err(|status| status_message(&status));
         response.map(Response::into_inner)
     }
 

@@ -43,7 +43,7 @@ impl Peer {
         };
         let response = Self::fetch_admissions(cluster, node, request).await?;
         let record = response.user_certificates;
-        record.ok_or_else(|| format!("{node}: agents before 0.5.0 do not record sessions"))
+        record.ok_or_else(|| format!("{node}: the response has no record of sessions"))
     }
 
     /// Fetches the certificates of the users who own the lb-agent tokens of `node`.
@@ -66,12 +66,8 @@ impl Peer {
     ) -> Result<v1::ListAdmissionsResponse, String> {
         let mut peer = Self::for_node(cluster, node)?;
         // Only nodes may call this method. Do not use `default_request`, which would send it on behalf of the user.
-        match peer.admin.fetch_admissions(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Err(format!(
-                "{node}: agents before 0.4.0 do not record the certificates that they issue"
-            )),
-            response => peer.unpack(response),
-        }
+        let response = peer.admin.fetch_admissions(request).await;
+        peer.unpack(response)
     }
 
     pub async fn create_token(

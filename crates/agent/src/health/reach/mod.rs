@@ -3,7 +3,7 @@
 //! Reading all server rows delays client requests. While all is well, the monitor therefore reads only the row of one
 //! working server, the *sentinel*. A lost route fails the sentinel's next check, long before HAProxy marks any server
 //! down. The monitor then [surveys](survey) all servers. If most backends fail, it queries the rows of a few peers, so
-//! that the [verdict] is based on current evidence. Agents of every release support that query.
+//! that the [verdict] is based on current evidence.
 //!
 //! A node whose HAProxy had to start without a bind gets the same verdict, if a peer has all binds.
 

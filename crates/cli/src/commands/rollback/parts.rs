@@ -117,8 +117,7 @@ pub(super) async fn roll_back(
             watch: write.watch(),
             ..part_client::restoration(&current, &restored)
         });
-        let response = client.admin.apply_parts(request).await;
-        response?.into_inner()
+        into_message(client.admin.apply_parts(request).await)?
     };
     print_fleet_warnings(&response);
     finish(client, &response, write, watcher, printer).await

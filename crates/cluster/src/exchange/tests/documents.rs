@@ -157,8 +157,6 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     // Soon after each promise, the node claims a higher term for itself. The terms below are far apart, so that each
     // request's term is still the highest.
     for (term, caller_kinds, expected) in [
-        // An older agent sends an empty list of kinds. It does not know the blocklist, so the response omits that kind.
-        (1_000, vec![], vec!["spec"]),
         (2_000, vec!["blocks", "unknown"], vec!["blocks"]),
         (3_000, vec!["spec", "blocks"], vec!["spec", "blocks"]),
     ] {
@@ -170,6 +168,42 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
         let listed: Vec<_> = heads.iter().map(|head| head.kind.as_str()).collect();
         assert_eq!(listed, expected);
     }
+}
+
+#[tokio::test]
+async fn agent_before_0_5_can_fetch_but_not_write() {
+    let server = TestNode::new().await;
+    server
+        .wait_for_view(|view| view.leadership.is_leader())
+        .await;
+    let written = server.cluster.write(forced_write(VALID_BODY)).await;
+    let written = written.unwrap().header.id;
+    let mut nodes = Vec::new();
+    for (name, version) in [("old", "0.4.0"), ("supported", "0.5.0")] {
+        nodes.push(server.join_with_version(name, version).await);
+        let id = node(name);
+        let holds_spec = |member: &crate::Member| {
+            member.report.version == version
+                && member.report.stored_revisions.get(&DocumentKind::Spec) == Some(&written)
+        };
+        server
+            .wait_for_view(|view| view.member(&id).is_some_and(holds_spec))
+            .await;
+    }
+    let identity = |name| IssueRequest::node(node(name), Vec::new());
+
+    let mut old = server.client(&identity("old")).await;
+    let heads = old.heads(heads_request(900)).await;
+    let push = push_request(900, document(900, 1, VALID_BODY));
+    let stored = old.store_document(push).await;
+    for status in [heads.unwrap_err(), stored.unwrap_err()] {
+        assert_eq!(
+            status.message(),
+            "old runs hafleet 0.4.0, which is too old for this fleet: upgrade it to 0.5.0 first"
+        );
+    }
+    let mut supported = server.client(&identity("supported")).await;
+    supported.heads(heads_request(900)).await.unwrap();
 }
 
 /// The *revocation check* is the startup phase in which a node fetches the certificate revocation lists.
