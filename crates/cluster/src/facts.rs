@@ -40,6 +40,7 @@ const WITNESS: &str = "witness";
 const INSTANCE: &str = "instance";
 const SEALING_KEY: &str = "sealing_key";
 const UNFIT_REASON: &str = "unfit";
+const AWAITS_ADMISSION: &str = "awaits_admission";
 const RESOURCE_ACCESS: &str = "access";
 /// Set shortly after a node starts or stalls. During that time, the node does not try to replace a failed leader.
 const SETTLING: &str = "settling";
@@ -100,6 +101,10 @@ const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 const QUORUM_SIZE: &str = "quorum_size";
 
+/// The reason of a node that awaits admission. 0.5.0 lacks [`AWAITS_ADMISSION`], and sends and compares this exact text.
+pub(crate) const UNFIT_NOT_ADMITTED: &str =
+    "the node is new, and can lead once an established leader with a quorum has admitted it";
+
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
 const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
 /// The maximum number of nodes in [`Facts::gone`].
@@ -157,6 +162,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         instance: None,
         sealing_key: None,
         unfit_reason: None,
+        awaits_admission: false,
         resource_access: None,
         is_settling: false,
         is_new: false,
@@ -264,6 +270,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (INSTANCE, report.instance.as_ref().map(ToString::to_string)),
         (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
         (UNFIT_REASON, report.unfit_reason.as_deref().map(truncate)),
+        (AWAITS_ADMISSION, encode_flag(report.awaits_admission)),
         (STATSD_ERROR, report.statsd_error.as_deref().map(truncate)),
         (OTLP_ERROR, report.otlp_error.as_deref().map(truncate)),
         (SETTLING, encode_flag(report.is_settling)),
@@ -360,6 +367,7 @@ pub(crate) fn from_gossip<'a>(
 ) -> Result<Facts, FactsError> {
     let mut report = blank_report(NodeId::new(id)?, generation, address);
     let mut data_address = None;
+    let mut awaits_admission = None;
     let mut has_left = false;
     let mut conflict_digests = BTreeMap::new();
     let mut gone = BTreeMap::new();
@@ -383,6 +391,7 @@ pub(crate) fn from_gossip<'a>(
             FLEET_RANK => report.fleet_rank = from_json(key, value).ok(),
             SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
             UNFIT_REASON => report.unfit_reason = parse_optional_text(key, value)?,
+            AWAITS_ADMISSION => awaits_admission = Some(!value.is_empty()),
             RESOURCE_ACCESS => report.resource_access = Some(from_json(key, value)?),
             STATSD_ERROR => report.statsd_error = parse_optional_text(key, value)?,
             OTLP_ERROR => report.otlp_error = parse_optional_text(key, value)?,
@@ -448,6 +457,8 @@ pub(crate) fn from_gossip<'a>(
             report.stored_revisions.remove(&kind);
         }
     }
+    report.awaits_admission =
+        awaits_admission.unwrap_or(report.unfit_reason.as_deref() == Some(UNFIT_NOT_ADMITTED));
     report.data_address = data_address.ok_or(FactsError::Missing { key: DATA_ADDRESS })?;
     Ok(Facts {
         report: Arc::new(report),

@@ -42,6 +42,7 @@ fn full_facts() -> Facts {
         instance: Some("eu-west-1/i-0123456789abcdef0".parse().unwrap()),
         sealing_key: Some("a public key".into()),
         unfit_reason: Some("no credentials".into()),
+        awaits_admission: true,
         is_settling: true,
         is_new: true,
         is_stopping: true,
@@ -244,6 +245,17 @@ fn gossip_has_what_release_0_5_requires_of_its_peers() {
     assert_eq!(required, ["yes", "yes", "", "null"]);
     let capabilities = r#"["unlimited_aliases","traffic_analysis","spec04","restore_hold","spec05","watches","request_overrides","large_fleets","#;
     assert!(values["capabilities"].starts_with(capabilities));
+}
+
+#[test]
+fn release_0_5_announces_a_pending_admission_with_its_reason() {
+    let mut values = to_gossip(&full_facts());
+    values.remove("awaits_admission").unwrap();
+    assert!(!decode(&values).unwrap().report.awaits_admission);
+    let reason =
+        "the node is new, and can lead once an established leader with a quorum has admitted it";
+    values.insert("unfit".into(), reason.into());
+    assert!(decode(&values).unwrap().report.awaits_admission);
 }
 
 #[test]

@@ -23,6 +23,7 @@ pub fn degraded_facts(last_facts: &Facts) -> Facts {
     let report = Arc::make_mut(&mut facts.report);
     report.claim = None;
     report.unfit_reason = Some(REASON.to_owned());
+    report.awaits_admission = false;
     report
         .conditions
         .insert(NodeCondition::DiskWriteFailure, REASON.to_owned());

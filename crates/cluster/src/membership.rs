@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::config::{RemovedNodesParser, Timing};
 use crate::documents::Documents;
 use crate::exchange::handlers::HandlerError;
-use crate::facts::{Facts, MAX_ADMITTED};
+use crate::facts::{Facts, MAX_ADMITTED, UNFIT_NOT_ADMITTED};
 use crate::fleet_identity::{FleetIdDecision, FleetIdInputs, NodeFleetState};
 use crate::leadership::{Decision, Leadership, Observation, Presence, Role, responsive_leader};
 use crate::links::LinkStatus;
@@ -48,14 +48,31 @@ use leader_evidence::LeaderEvidence;
 /// How long a node stays ineligible to lead after it failed to persist a term.
 const STORE_ERROR_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// Peers compare this text in `has_missed_joins`, so it is part of the protocol.
-const UNFIT_NOT_ADMITTED: &str =
-    "the node is new, and can lead once an established leader with a quorum has admitted it";
-const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
-const UNFIT_MISSED_JOINS: &str =
-    "it has missed the joins of nodes that are now unreachable, and would need too small a quorum";
-const UNFIT_OTHER_FLEET: &str =
-    "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
+/// A reason why this node lets a peer lead instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deferral {
+    ImplausibleTerm,
+    OtherFleet,
+    MissedJoins,
+    NotAdmitted,
+}
+
+impl Deferral {
+    fn message(self) -> &'static str {
+        match self {
+            Self::ImplausibleTerm => {
+                "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual"
+            }
+            Self::OtherFleet => {
+                "its documents belong to a different fleet than the majority's, and will be kept as conflicts"
+            }
+            Self::MissedJoins => {
+                "it has missed the joins of nodes that are now unreachable, and would need too small a quorum"
+            }
+            Self::NotAdmitted => UNFIT_NOT_ADMITTED,
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct MembershipInputs {
@@ -108,8 +125,7 @@ pub struct Membership {
     /// The Unix time at which this node started.
     started_at_ms: i64,
     store_error: Option<TermStoreFailure>,
-    /// The reason why this node should let a peer lead instead, if any.
-    deferral_reason: Option<&'static str>,
+    deferral_reason: Option<Deferral>,
     pending_switch: Option<PendingFleetSwitch>,
     fleet_rank: FleetRank,
     throttle: LogThrottle,
@@ -347,12 +363,12 @@ impl Membership {
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         has_implausible_term: bool,
-    ) -> Option<&'static str> {
+    ) -> Option<Deferral> {
         if has_implausible_term {
-            return Some(UNFIT_IMPLAUSIBLE_TERM);
+            return Some(Deferral::ImplausibleTerm);
         }
         if self.pending_switch.is_some() {
-            return Some(UNFIT_OTHER_FLEET);
+            return Some(Deferral::OtherFleet);
         }
         let removed = self.removed.nodes();
         let can_lead = |(id, peer): (&NodeId, &PeerObservation)| {
@@ -369,13 +385,13 @@ impl Membership {
         if rivals.any(can_lead)
             && let FleetIdDecision::Switch(_) = self.decide_fleet_id(observations, 0, |_| true)
         {
-            return Some(UNFIT_OTHER_FLEET);
+            return Some(Deferral::OtherFleet);
         }
         if self.has_missed_joins(observations) {
-            return Some(UNFIT_MISSED_JOINS);
+            return Some(Deferral::MissedJoins);
         }
         let is_new = !self.roster.is_established();
-        (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
+        (is_new && observations.iter().any(can_lead)).then_some(Deferral::NotAdmitted)
     }
 
     /// Returns this node's rank. The fleet ID does not suffice, because a fleet may have grown since generating it.
@@ -754,6 +770,13 @@ impl Membership {
     }
 
     fn unfit_reason(&self) -> Option<String> {
+        self.withdrawal_reason()
+            .or_else(|| Some(self.deferral_reason?.message().to_owned()))
+            .or_else(|| self.local_report.snapshot().report.unfit_reason.clone())
+    }
+
+    /// Returns why this node must not lead even if no peer can: a failed store, or a resignation.
+    fn withdrawal_reason(&self) -> Option<String> {
         let store_error = self.store_error.as_ref().filter(|failure| {
             self.clock
                 .now()
@@ -763,8 +786,6 @@ impl Membership {
         store_error
             .map(|failure| failure.message.clone())
             .or_else(|| self.local_report.resignation_reason())
-            .or_else(|| self.deferral_reason.map(str::to_owned))
-            .or_else(|| self.local_report.snapshot().report.unfit_reason.clone())
     }
 
     /// Returns whether all members and seeds have responded. A member that has left counts as having responded.
@@ -816,6 +837,8 @@ impl Membership {
         let report = Arc::make_mut(&mut facts.report);
         report.stored_revisions = self.documents.heads().into_iter().collect();
         report.unfit_reason = self.unfit_reason();
+        report.awaits_admission = self.deferral_reason == Some(Deferral::NotAdmitted)
+            && self.withdrawal_reason().is_none();
         // A *settling* node is still discovering its peers after a start or a stall.
         report.is_settling = self.leadership.is_settling(self.clock.now());
         report.is_new = !self.roster.is_established();

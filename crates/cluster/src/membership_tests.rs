@@ -116,7 +116,27 @@ fn larger_quorum_of_a_peer_counts_unless_it_has_missed_a_removal() {
         store_revision(&documents, DocumentKind::Overrides, removed);
         let report = membership.refresh(&inputs).facts.report;
         let reason = report.unfit_reason.as_deref();
-        assert_eq!(reason == Some(UNFIT_MISSED_JOINS), defers, "{reason:?}");
+        assert_eq!(
+            reason == Some(Deferral::MissedJoins.message()),
+            defers,
+            "{reason:?}"
+        );
+    }
+}
+
+#[test]
+fn larger_quorum_of_an_unfit_peer_counts_only_if_it_awaits_admission() {
+    for awaits_admission in [true, false] {
+        let mut peer = peer_facts("a", 2, None);
+        peer.quorum_size = Some(3);
+        let report = Arc::make_mut(&mut peer.report);
+        report.unfit_reason = Some("any wording".to_owned());
+        report.awaits_admission = awaits_admission;
+        let directory = tempfile::tempdir().unwrap();
+        let (mut membership, _) = start(&directory);
+        membership.refresh(&inputs_with(&[peer]));
+        let defers = membership.deferral_reason == Some(Deferral::MissedJoins);
+        assert_eq!(defers, awaits_admission);
     }
 }
 
@@ -140,12 +160,13 @@ fn new_node_is_ineligible_until_admitted() {
         update.facts.report.unfit_reason.as_deref(),
         Some(UNFIT_NOT_ADMITTED)
     );
+    assert!(update.facts.report.awaits_admission);
     assert!(!update.view.has_quorum(), "two seeds are missing");
 
     // After the admission, the unreached seeds no longer count against the quorum.
     leader.admitted.insert(id("me"));
     let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
-    assert!(!update.facts.report.is_new);
+    assert!(!update.facts.report.is_new && !update.facts.report.awaits_admission);
     assert_eq!(update.facts.report.unfit_reason, None);
     assert!(update.view.has_quorum() && update.view.unreached_seeds.is_empty());
 }
@@ -203,7 +224,10 @@ fn foreign_node_is_ineligible_although_most_of_the_fleet_is_dead() {
         });
     }
     let report = membership.refresh(&inputs).facts.report;
-    assert_eq!(report.unfit_reason.as_deref(), Some(UNFIT_OTHER_FLEET));
+    assert_eq!(
+        report.unfit_reason.as_deref(),
+        Some(Deferral::OtherFleet.message())
+    );
     assert!(membership.pending_switch.is_none());
 }
 
@@ -299,7 +323,7 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     let update = membership.refresh(&inputs_with(&peers));
     assert_eq!(
         update.facts.report.unfit_reason.as_deref(),
-        Some(UNFIT_IMPLAUSIBLE_TERM)
+        Some(Deferral::ImplausibleTerm.message())
     );
     assert_eq!(update.view.leadership.leader, Some(id("a")));
 }

@@ -61,6 +61,9 @@ pub struct NodeReport {
     /// Why the node is unable to do the leader's work; `None` if it is able.
     #[serde(rename = "unfit")]
     pub unfit_reason: Option<String>,
+    /// Whether the node is unfit only because no leader has admitted it. It becomes fit as soon as no other node is.
+    #[serde(skip)]
+    pub awaits_admission: bool,
     /// For each AWS or Kubernetes resource that the leader cannot access, whether this node can access it. The key is a
     /// digest that identifies the resource. `None` until the agent has published its first results.
     #[serde(rename = "access", default)]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use hafleet_model::{DocumentKind, NodeId};
 
-use super::{Membership, MembershipInputs, UNFIT_NOT_ADMITTED};
+use super::{Membership, MembershipInputs};
 use crate::view::PeerObservation;
 
 impl Membership {
@@ -37,11 +37,7 @@ impl Membership {
             // A peer with older overrides may still count removed nodes.
             let overrides = peer.report.stored_revisions.get(&DocumentKind::Overrides);
             let is_informed = overrides.copied() >= self.removed.last_removal();
-            // An unadmitted peer becomes eligible as soon as no other node is.
-            let can_lead = matches!(
-                peer.report.unfit_reason.as_deref(),
-                None | Some(UNFIT_NOT_ADMITTED)
-            );
+            let can_lead = peer.report.unfit_reason.is_none() || peer.report.awaits_admission;
             (is_informed && can_lead && peer.liveness().is_live()).then_some(size)
         });
         sizes.max().is_some_and(|size| {
