@@ -48,7 +48,7 @@ pub use rendered_spec::{RenderedSpec, SpecOrigin};
 pub use renderer::Renderer;
 pub use report::{RunningState, running_state};
 pub use resolver::{ResolverLoop, agent_ports};
-pub use startup_wait::{Freshness, StartupWait};
+pub use startup_wait::StartupWait;
 pub use vip_checks::address_owner;
 
 #[cfg(test)]

@@ -1,43 +1,13 @@
-//! Keeps an agent that has just started from undoing changes with outdated documents.
+//! Keeps an agent that has just started from undoing changes with documents that are behind.
 //!
 //! HAProxy can run newer documents than the store has, because a node with a failed disk applies them from memory.
 
 use std::time::Duration;
 
-use hafleet_model::DocumentKind;
-use hafleet_state::Fleet;
+use hafleet_state::freshness::{FETCH_TIMEOUT, Freshness, LEADER_TIMEOUT};
 use tokio::time::Instant;
 
-/// The longest wait for a leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest wait for documents that a peer has. It allows for a slow disk or link. It must stay below
-/// `MAX_PENDING_TIME` in `agent::health::reach`, after which a booted node may enter service with outdated documents.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How this node's documents compare with those of its live peers.
-#[derive(Debug, Clone, Copy, Default)]
-pub enum Freshness {
-    Current,
-    /// The node knows no leader, so newer revisions may exist.
-    #[default]
-    Unknown,
-    Behind,
-}
-
-impl Freshness {
-    /// Compares the documents of `kinds`. Call this before reading them, because newer ones can arrive at any time.
-    pub fn of(fleet: &Fleet, kinds: &[DocumentKind]) -> Self {
-        let has_leader = fleet.view().leader().is_some();
-        if kinds.iter().any(|kind| fleet.is_behind(*kind)) {
-            Self::Behind
-        } else if !has_leader {
-            Self::Unknown
-        } else {
-            Self::Current
-        }
-    }
-}
 
 /// Delays a control loop's first changes to a running HAProxy until its documents are current, for a limited time.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Role, View};
-use hafleet_model::{DocumentKind, Term};
+use hafleet_model::Term;
 use tokio::sync::watch;
 
 use crate::fleet::Fleet;
@@ -16,7 +16,7 @@ pub trait LeaderTask: Send {
     /// The task's name in logs and metrics.
     const NAME: &'static str;
     /// How long to defer a round (one run of the loop) while a peer has a newer spec or newer overrides. `None` if the
-    /// task can safely run with outdated documents.
+    /// task can safely run while this node is behind.
     const CATCH_UP_DELAY: Option<Duration> = Some(Duration::from_millis(200));
 
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
@@ -56,15 +56,6 @@ impl<T: LeaderTask> LeaderLoop<T> {
             term: None,
         }
     }
-
-    /// Returns whether a live node has a newer spec or newer overrides than this node.
-    fn is_behind(&self, view: &View) -> bool {
-        let revisions = view
-            .live()
-            .filter_map(|member| member.report.stored_revisions.get(&DocumentKind::Spec));
-        let local = self.fleet.specs.document().map(|local| local.revision_id());
-        revisions.max().copied() > local || self.fleet.is_behind(DocumentKind::Overrides)
-    }
 }
 
 impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
@@ -91,9 +82,7 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
                 self.task.step_down();
                 Outcome::Idle(reason)
             }
-            // With an outdated spec, the task would remove whatever the newer spec has added. With outdated
-            // overrides, it could miss the hold of a restored fleet.
-            (Ok(_), Some(delay)) if self.is_behind(&view) => {
+            (Ok(_), Some(delay)) if self.fleet.is_leader_behind(&view) => {
                 Outcome::defer(delay, "waiting for a newer revision from another node")
             }
             (Ok(term), _) => self.task.lead(term, &view).await,

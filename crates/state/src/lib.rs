@@ -2,6 +2,7 @@
 //!
 //! - [`Fleet`] is the entry point. It gives access to the documents and members, and checks capabilities in
 //!   mixed-version fleets.
+//! - [`freshness`] decides whether a node is behind.
 //! - [`Replicated`] provides cached reads and compare-and-swap updates of one document.
 //! - [`WriteResult`] describes a finished write for API responses.
 //! - [`Reconcile`] is a control loop, and [`LeaderTask`] is a control loop that is active only on the leader.
@@ -20,6 +21,7 @@ pub mod clocks;
 mod documents;
 mod features;
 mod fleet;
+pub mod freshness;
 mod leader_task;
 mod peers;
 mod permits;

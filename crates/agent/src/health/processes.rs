@@ -6,6 +6,7 @@ use hafleet_model::report::{
 };
 use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
+use hafleet_state::freshness::MAX_APPLY_LAG_MS;
 
 use super::change_history::rollback_command;
 use super::problems::{
@@ -13,8 +14,6 @@ use super::problems::{
     truncate_text,
 };
 
-/// The time that a node has to apply a new spec before it is reported as lagging.
-const MAX_APPLY_LAG_MS: i64 = 60_000;
 /// A node with this many old HAProxy processes gets a warning. A few are normal after reloads if some clients are slow.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_dataplane::{Freshness, ListsCache, StartupWait};
+use hafleet_dataplane::{ListsCache, StartupWait};
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
+use hafleet_state::freshness::Freshness;
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -4,17 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use hafleet_cluster::{Liveness, Member, View};
 use hafleet_dns::service::{NodeObservation, ProbeResult};
-use hafleet_model::report::{ApplyState, NodeReport, ServingFault};
-use hafleet_model::{DocumentKind, NodeId, Revision, Term};
+use hafleet_model::report::ServingFault;
+use hafleet_model::{NodeId, Term};
+use hafleet_state::freshness::{DNS_GRACE_PERIOD, Newest, is_catching_up};
 use hafleet_state::{OverridesCache, leader_term};
 use tokio::time::Instant;
-
-/// How long a starting node may be behind before that counts. Every agent applies its spec once when it starts.
-const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 
 /// The part of the cluster view that determines which nodes receive traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,12 +45,7 @@ impl ServiceState {
         let members = view.members.iter();
         let members = members.filter(|member| !member.report.is_witness);
         let has_quorum = view.has_quorum();
-        let newest = [DocumentKind::Spec, DocumentKind::Endpoints].map(|kind| {
-            let stored = view
-                .live()
-                .filter_map(|member| member.report.stored_revisions.get(&kind));
-            stored.map(|id| id.revision).max()
-        });
+        let newest = Newest::in_view(view);
         let nodes = members.map(|member| {
             let id = member.report.id.clone();
             let is_live = match trusts_links {
@@ -93,37 +85,24 @@ fn is_connected(member: &Member) -> bool {
     member.is_self || member.liveness == Liveness::Live
 }
 
-/// Returns whether the node is known to have yet to apply the newest `spec` or `endpoints`.
-fn is_catching_up(report: &NodeReport, [spec, endpoints]: [Option<Revision>; 2]) -> bool {
-    let is_older = |running: Option<Revision>, newest| running.is_some() && running < newest;
-    matches!(report.apply, ApplyState::Applying { .. })
-        || is_older(report.apply.running(), spec)
-        || is_older(report.endpoints.applied, endpoints)
-}
-
 /// The time since which each starting node has been behind.
 #[derive(Debug, Default)]
 pub(super) struct BehindSince(BTreeMap<NodeId, Instant>);
 
 impl BehindSince {
-    /// Clears `is_behind` unless it has lasted [`CATCH_UP_TIME`], so that a restart of an agent changes no record.
+    /// Clears `is_behind` unless it has lasted [`DNS_GRACE_PERIOD`], so that a restart of an agent changes no record.
     pub(super) fn confirm(&mut self, nodes: &mut BTreeMap<NodeId, NodeObservation>, now: Instant) {
         let earlier = std::mem::take(&mut self.0);
         for (id, node) in nodes.iter_mut().filter(|(_, node)| node.is_behind) {
             let since = earlier.get(id).copied().unwrap_or(now);
             self.0.insert(id.clone(), since);
-            node.is_behind = now >= since + CATCH_UP_TIME;
+            node.is_behind = now >= since + DNS_GRACE_PERIOD;
         }
     }
 }
 
 impl NodeServiceState {
-    fn from_member(
-        member: &Member,
-        is_live: bool,
-        is_drained: bool,
-        newest: [Option<Revision>; 2],
-    ) -> Self {
+    fn from_member(member: &Member, is_live: bool, is_drained: bool, newest: Newest) -> Self {
         let report = &member.report;
         let fault = report.serving_fault();
         let lacks_servers = matches!(fault, Some(ServingFault::Lacking(_)));

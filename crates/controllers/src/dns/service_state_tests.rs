@@ -1,15 +1,16 @@
 //! Tests how liveness, probes and drains determine whether a node is published in DNS. The leader *probes* a node's
 //! HAProxy directly if gossip has no current status for that HAProxy.
 use std::sync::Arc;
+use std::time::Duration;
 
 use hafleet_cluster::machines::blank_report;
 use hafleet_cluster::{LeadershipStatus, LinkState, Role};
 use hafleet_dns::service;
-use hafleet_model::DocumentKind;
 use hafleet_model::report::{
     ApplyState, DataPlane, DataPlaneHealth, NodeCondition, NodeReport, ServerReach,
 };
 use hafleet_model::spec::NodeAddress;
+use hafleet_model::{DocumentKind, Revision};
 
 use super::*;
 

@@ -20,6 +20,7 @@ use hafleet_model::endpoints::SourceId;
 use hafleet_model::report::{ApplyMethod, ApplyState};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
 use hafleet_state::Outcome;
+use hafleet_state::freshness::Freshness;
 use tokio::time::Instant;
 
 use super::DataPlaneLoop;
@@ -29,7 +30,6 @@ use crate::canary::SpecSubstitute;
 use crate::composer::ComposeError;
 use crate::report::shorten;
 use crate::server_load::count_load_balancers;
-use crate::startup_wait::Freshness;
 
 /// The facts that hold for all attempts of a round.
 #[derive(Debug, Clone, Copy)]

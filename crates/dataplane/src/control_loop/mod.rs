@@ -24,6 +24,7 @@ use hafleet_haproxy::Proxy;
 use hafleet_kit::{Backoff, block_in_place};
 use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::{Document, DocumentKind};
+use hafleet_state::freshness::Freshness;
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, Traces, wait_until};
 use tokio::time::Instant;
 
@@ -40,7 +41,6 @@ use crate::local_config::LocalConfigStore;
 use crate::local_node::LocalNode;
 use crate::reloads::ReloadLimiter;
 use crate::server_load::ReloadSpread;
-use crate::startup_wait::Freshness;
 
 /// The interval between HAProxy health checks, and the backoff after a failed round.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_000);

@@ -208,7 +208,6 @@ impl Reporter {
         let superseded = fallback.filter(|id| id.revision == Revision::LOCAL);
         let reported =
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
-        // Older agents do not know the `canary` field, so a canary also reports its candidate as `local_config`.
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
             report.superseded_substitute = superseded.map(|id| id.digest);

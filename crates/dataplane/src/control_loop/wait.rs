@@ -17,10 +17,11 @@ use hafleet_haproxy::elb;
 use hafleet_model::endpoints::SourceId;
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::{Endpoints, Spec};
+use hafleet_state::freshness::Freshness;
 use tokio::time::Instant;
 
 use crate::reloads::ReloadLimiter;
-use crate::startup_wait::{Freshness, StartupWait};
+use crate::startup_wait::StartupWait;
 
 /// This allows for fetching a document, and for the leader to merge a fork of the endpoints.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(4);

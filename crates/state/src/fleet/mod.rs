@@ -84,22 +84,6 @@ impl Fleet {
         }
     }
 
-    /// Returns whether a live peer with the same fleet ID has a newer revision of `kind` than this node.
-    pub fn is_behind(&self, kind: DocumentKind) -> bool {
-        let fleet_id = self
-            .specs
-            .document()
-            .and_then(|spec| spec.header().fleet_id);
-        let view = self.view();
-        let reports = view.live_peers().map(|peer| &peer.report);
-        let reports = reports.filter(|report| report.fleet_id == fleet_id);
-        let newest = reports
-            .filter_map(|report| report.stored_revisions.get(&kind))
-            .max();
-        let local = self.cluster.document(kind).borrow().clone();
-        newest.copied() > local.map(|local| local.revision_id())
-    }
-
     /// Returns the current rollout and the text of its candidate spec, which the canaries run.
     pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
         let spec = self.specs.document()?;

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use hafleet_cluster::View;
 use hafleet_kit::block_in_place;
 use hafleet_model::overrides::Overrides;
-use hafleet_model::report::{ApplyState, NodeCondition, NodeReport};
+use hafleet_model::report::NodeReport;
 use hafleet_model::{Digest, DocumentKind, Revision};
 
 use super::Fleet;
+use crate::freshness::{Newest, is_stuck};
 
 /// A superseded spec that a node still runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,17 +59,9 @@ pub fn superseded_specs(view: &View) -> BTreeSet<SupersededSpec> {
 
 fn superseded_in(reports: &[&NodeReport]) -> BTreeSet<SupersededSpec> {
     const LIMIT: usize = 4;
-    let stored = reports
-        .iter()
-        .filter_map(|report| report.stored_revisions.get(&DocumentKind::Spec));
-    let newest = stored.map(|id| id.revision).max();
+    let newest = Newest::among(reports);
     let running = reports.iter().filter_map(|report| {
-        let is_stuck = matches!(report.apply, ApplyState::Failed { .. })
-            || (report
-                .conditions
-                .contains_key(&NodeCondition::DiskWriteFailure)
-                && report.apply.running() < newest);
-        let stored = report.apply.running().filter(|_| is_stuck);
+        let stored = report.apply.running().filter(|_| is_stuck(report, newest));
         stored
             .map(SupersededSpec::Stored)
             .or(report.superseded_substitute.map(SupersededSpec::Candidate))
@@ -80,7 +73,7 @@ fn superseded_in(reports: &[&NodeReport]) -> BTreeSet<SupersededSpec> {
 #[cfg(test)]
 mod tests {
     use hafleet_cluster::machines::blank_report;
-    use hafleet_model::report::ApplyMethod;
+    use hafleet_model::report::{ApplyMethod, ApplyState, NodeCondition};
     use hafleet_model::{NodeId, RevisionId};
 
     use super::*;

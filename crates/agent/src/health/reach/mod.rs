@@ -20,8 +20,8 @@ use hafleet_cluster::{Liveness, Member, View};
 use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
-use hafleet_model::report::{ApplyState, DataPlaneHealth, NodeCondition, NodeReport, ServerReach};
-use hafleet_model::{DocumentKind, NodeId};
+use hafleet_model::NodeId;
+use hafleet_model::report::{DataPlaneHealth, NodeCondition, NodeReport, ServerReach};
 use hafleet_query::statistics::Columns;
 use hafleet_query::{PartialResultRequest, RowKind, Selection, Statistics};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, Substitutes, watch_for};
@@ -136,7 +136,7 @@ impl ReachMonitor {
             block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_complete, is_declared))
         };
         let circumstances = Circumstances {
-            is_up_to_date: self.is_up_to_date(view, report),
+            is_up_to_date: self.fleet.is_up_to_date(report),
             are_servers_settled: !survey.has_doubtful_server(),
             has_substitute: match self.fleet.substitutes_for(&report.id) {
                 Substitutes::Available => Some(true),
@@ -216,22 +216,6 @@ impl ReachMonitor {
             (view.members.iter()).all(|member| member.is_self || member.report.is_witness);
         let is_complete = is_alone || tables.len() == peers.len().max(1);
         (tables, is_complete)
-    }
-
-    /// Returns whether this node has the newest spec and endpoints, and has finished its attempt to apply them.
-    fn is_up_to_date(&self, view: &View, report: &NodeReport) -> bool {
-        // An agent that has just started has heard of no newer revision either. It knows the newest from the leader.
-        if view.leader().is_none() {
-            return false;
-        }
-        let stored = |kind| report.stored_revisions.get(&kind).map(|id| id.revision);
-        let runs_newest = report.apply.running() == stored(DocumentKind::Spec)
-            && report.endpoints.applied == stored(DocumentKind::Endpoints);
-        let has_given_up = matches!(report.apply, ApplyState::Failed { .. })
-            || report.endpoints.error.is_some()
-            || report.local_config.is_some();
-        let mut kinds = [DocumentKind::Spec, DocumentKind::Endpoints].into_iter();
-        (runs_newest || has_given_up) && !kinds.any(|kind| self.fleet.is_behind(kind))
     }
 
     /// Gossips the verdict if it differs from the `reported` one.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hafleet_model::report::{DataPlaneHealth, ServerReach};
+use hafleet_state::freshness::{MAX_CATCH_UP_TIME, MAX_PENDING_TIME};
 use tokio::time::Instant;
 
 use super::survey::Finding;
@@ -16,11 +17,6 @@ const SUSPICION_TIME: Duration = Duration::from_secs(5);
 const STABLE_PERIOD: Duration = Duration::from_secs(20);
 /// How long an agent that has just started may need to learn of its peers. Until then, it may merely seem to be alone.
 const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// The longest time for which the verdict stays pending for lack of evidence, once HAProxy has responded.
-const MAX_PENDING_TIME: Duration = Duration::from_secs(15);
-/// Replaces [`MAX_PENDING_TIME`] while the node is behind and another node can take its clients. A machine is often
-/// slow just after it has booted, and its old servers may be gone.
-const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 /// The state of the fleet at the time of a finding.
 #[derive(Debug, Clone, Copy)]

@@ -16,13 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Liveness, View};
-use hafleet_dataplane::{Freshness, Networks, StartupWait, address_owner, has_address};
+use hafleet_dataplane::{Networks, StartupWait, address_owner, has_address};
 use hafleet_haproxy::{Inspector, is_in_use};
 use hafleet_kit::file;
 use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
 use hafleet_model::report::{NodeCondition, ServingFault, VipOwnership};
 use hafleet_model::spec::FloatingIp;
 use hafleet_model::{Document, DocumentKind, NodeId, Spec};
+use hafleet_state::freshness::Freshness;
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, now_ms};
 use parking_lot::Mutex;
 use tokio::sync::watch;
