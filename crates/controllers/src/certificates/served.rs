@@ -87,7 +87,7 @@ impl LoadedCertificate {
     /// Returns whether the certificate is valid for a route's `host`. If `host` is a wildcard such as `*.example.com`,
     /// the certificate only has to cover one host name in that domain.
     fn covers(&self, host: &str) -> bool {
-        let host = host.to_ascii_lowercase();
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
         self.hostnames.iter().any(|name| {
             let name = name.to_ascii_lowercase();
             let parent = host.split_once('.').map(|(_, parent)| parent);
@@ -464,7 +464,7 @@ frontends:
   binds: [{port: 80}, {port: 443, tls: {certificates: [shop.pem, more]}}]
   routes:
   - {host: WWW.shop.example, backend: site}
-  - {host: api.shop.example, backend: site}
+  - {host: api.shop.example., backend: site}
   - {host: a.b.shop.example, backend: site}
   - {host: '*.other.example', backend: site}
   - {host: 192.0.2.1, backend: site}
