@@ -73,7 +73,12 @@ pub(super) async fn run(
             count => format!(", {count} parts"),
         };
         let root = root.display();
-        format!("wrote to {root}: {spec_name}{parts} and {attachment_count} other files")
+        let files = if attachment_count == 1 {
+            "file"
+        } else {
+            "files"
+        };
+        format!("wrote to {root}: {spec_name}{parts} and {attachment_count} other {files}")
     })
 }
 
