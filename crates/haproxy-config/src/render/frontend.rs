@@ -58,6 +58,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) has_default_request_id: bool,
     pub(super) serves_acme_challenges: bool,
     pub(super) can_block_user_agents: bool,
+    pub(super) supports_client_timeout_rules: bool,
     /// Whether teams add their rules to the frontend.
     pub(super) has_teams: bool,
     /// The fleet's VIPs, which another node may currently hold.
@@ -146,6 +147,9 @@ pub(super) fn write_frontend(
         (&routes, route_cors.as_ref()),
         &mut maps,
     );
+    if context.supports_client_timeout_rules {
+        timeouts::write_grpc_rules(lines, path, frontend, context.defaults);
+    }
     capture::write_response_rules(lines, path, context.capture);
     if let Some(route_cors) = &route_cors {
         route_cors.write_preflight_route(lines);

@@ -175,6 +175,8 @@ pub const DYNAMIC_BACKENDS_SINCE: Version = Version::new(3, 4, 4);
 const SMALL_BUFFERS_SINCE: Version = Version::new(3, 4, 7);
 const BE2HEX_SINCE: Version = Version::new(2, 5, 0);
 const VARIABLE_DEFAULTS_SINCE: Version = Version::new(2, 5, 0);
+/// The first version with `set-timeout client`.
+pub const CLIENT_TIMEOUT_RULES_SINCE: Version = Version::new(2, 9, 0);
 /// The first version whose old process transfers the tables of only one `peers` section.
 const SYNCS_ONE_PEERS_SECTION_SINCE: Version = Version::new(3, 0, 0);
 /// The first version whose `leastconn` can overlook usable servers.
@@ -193,6 +195,7 @@ pub struct HaproxyPlatform {
     pub supports_dynamic_backends: bool,
     /// Whether `option use-small-buffers` exists.
     pub supports_small_buffers: bool,
+    pub supports_client_timeout_rules: bool,
     /// Whether an environment variable can have a default, as in `${NAME-default}`.
     pub supports_variable_defaults: bool,
     /// Whether `leastconn` can fail requests although servers are up: with `option allbackups` after the last primary
@@ -218,6 +221,8 @@ impl HaproxyPlatform {
             supports_dynamic_backends: version
                 .is_some_and(|version| version >= DYNAMIC_BACKENDS_SINCE),
             supports_small_buffers: version.is_some_and(|version| version >= SMALL_BUFFERS_SINCE),
+            supports_client_timeout_rules: version
+                .is_some_and(|version| version >= CLIENT_TIMEOUT_RULES_SINCE),
             supports_variable_defaults: version
                 .is_some_and(|version| version >= VARIABLE_DEFAULTS_SINCE),
             leastconn_overlooks_servers: version
@@ -585,6 +590,7 @@ fn write_frontends(
             capture: platform.capture.for_frontend(frontend),
             has_default_request_id: request_log::sets_request_id(&spec.defaults.raw),
             can_block_user_agents: !platform.lacks_be2hex,
+            supports_client_timeout_rules: platform.supports_client_timeout_rules,
             serves_acme_challenges: acme::uses_http_challenge(spec),
             acme_entries: &spec.certificates,
             disables_resumption,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use hafleet_model::Spec;
 use hafleet_model::spec::{Backend, Defaults, Frontend, Mode, TimeSpan, Timeouts};
 
+use super::condition::{append_hosts, write_host_variable};
 use super::global_defaults::{INACTIVITY_TIMEOUT, section_timeout};
 use super::lines::Lines;
 use super::route_actions::{TaggedRoute, TaggedRoutes};
@@ -109,6 +110,35 @@ pub(super) fn write_client_keepalives(
 ) {
     if client_timeout(frontend).is_none() {
         ExplicitTimeouts::of_defaults(defaults).write_keepalives(lines, path, CLIENT_KEEPALIVES);
+    }
+}
+
+/// Extends the default client timeout of gRPC calls to the longest timeout of their host's routes. The request of a
+/// bidirectional call never ends, so the client timeout applies to it too. Only a frontend can set that timeout, before
+/// it knows the route.
+pub(super) fn write_grpc_rules(
+    lines: &mut Lines,
+    path: &str,
+    frontend: &Frontend,
+    defaults: &Defaults,
+) {
+    let routes = frontend.routes.iter();
+    let timeouts = routes.filter_map(|route| Some((route.timeouts.server?, route)));
+    let longer = timeouts.filter(|(timeout, _)| timeout.duration() > INACTIVITY_TIMEOUT.duration());
+    let mut longer = Vec::from_iter(longer);
+    let explicit = client_timeout(frontend).or(ExplicitTimeouts::of_defaults(defaults).client);
+    if longer.is_empty() || explicit.is_some() {
+        return;
+    }
+    // The last matching rule wins.
+    longer.sort_by_key(|(timeout, _)| timeout.duration());
+    write_host_variable(lines, path);
+    for (timeout, route) in longer {
+        let line = lines
+            .line(path, "http-request set-timeout client")
+            .word(timeout);
+        let line = line.literal("if { req.hdr(content-type) -m beg application/grpc }");
+        append_hosts(line, route.conditions().hosts()).end();
     }
 }
 

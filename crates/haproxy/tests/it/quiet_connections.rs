@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
+use hafleet_haproxy::render::{CLIENT_TIMEOUT_RULES_SINCE, DYNAMIC_BACKENDS_SINCE};
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::{load, load_part};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -268,5 +268,25 @@ backends: [{{name: shop.app, timeouts: {{server: 1s}}, {SERVERS}}}]
             (8080, "b/", WEBSOCKET, LAST_WORD),
         ])
         .await;
+    });
+}
+
+#[test]
+fn silence_of_an_unfinished_grpc_call_is_limited_by_its_route() {
+    sandboxed(async || {
+        let (_home, mut proxy) = Home::with_proxy().await;
+        spawn_quiet_app(Duration::from_secs(35)).await;
+        let spec = shortest_spec(&["timed", "other"])
+            .replace("backend: timed", "backend: timed, timeouts: {server: 1m}");
+        apply(&mut proxy, &spec, 1).await;
+        let upload = "Transfer-Encoding: chunked\r\n";
+        let grpc = &format!("Content-Type: application/grpc+proto\r\n{upload}");
+        let mut cases = vec![(8080, "other/", &**grpc, "cut")];
+        // In HAProxy 2.6, the client timeout of an unfinished request stops once the response has started.
+        if proxy.binary().version >= CLIENT_TIMEOUT_RULES_SINCE {
+            cases.push((8080, "timed/", upload, "cut"));
+        }
+        cases.push((8080, "timed/", grpc, LAST_WORD));
+        assert_outcomes(&cases).await;
     });
 }
