@@ -1,11 +1,16 @@
 //! Records the traffic of each proxy (frontend or backend) on a node. The *baseline* summarises that traffic, so that
 //! the traffic after a change can be compared with it.
+//!
+//! The baseline omits a proxy's outages once they have ended. An outage that reaches into the recent period stays, so
+//! that a change is not blamed for it.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::counters::{Counts, Interval, ProxyId};
+use crate::health::INCIDENT_5XX_FRACTION;
+use crate::trend::Tally;
 
 /// The history sums the recorded traffic into *buckets* of this length.
 const BUCKET_SECONDS: f64 = 20.0;
@@ -71,18 +76,27 @@ impl History {
             return self.restored.clone();
         }
         let mut baseline = Baseline::default();
-        for (proxy, counts) in self.buckets.iter().flat_map(|bucket| &bucket.proxies) {
+        for proxy in self.buckets.iter().flat_map(|bucket| bucket.proxies.keys()) {
             let entry = baseline.proxies.entry(proxy.clone());
-            entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
+            entry.or_insert_with(ProxyBaseline::unbounded);
         }
 
+        let recent = self.recent.sum();
         for (age_in_buckets, bucket) in self.buckets.iter().rev().enumerate() {
-            if bucket.seconds >= BUCKET_SECONDS {
-                let update_min_rate = age_in_buckets < RATE_BUCKETS;
-                baseline.update_minimums(bucket, update_min_rate);
+            let node_requests = bucket.frontend_total().requests;
+            let seconds = (age_in_buckets < RATE_BUCKETS).then_some(bucket.seconds);
+            for (proxy, usual) in &mut baseline.proxies {
+                let counts = bucket.get(proxy);
+                if is_ended_outage(&counts, &recent.get(proxy)) {
+                    continue;
+                }
+                usual.history += counts;
+                if bucket.seconds >= BUCKET_SECONDS {
+                    usual.update_minimums(&counts, node_requests, seconds);
+                }
             }
         }
-        baseline.set_recent(&self.recent.sum());
+        baseline.set_recent(&recent);
         baseline
     }
 }
@@ -90,7 +104,7 @@ impl History {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProxyBaseline {
-    /// The total counts of all buckets.
+    /// The total counts of all buckets, apart from ended outages.
     pub(crate) history: Counts,
     /// The counts of the recent period.
     pub(crate) recent: Counts,
@@ -111,6 +125,28 @@ impl ProxyBaseline {
             ..Self::default()
         }
     }
+
+    /// Lowers the `min_*` fields to the `counts` of a period in which the node got `node_requests`. Without the
+    /// period's length in `seconds`, `min_rate` stays.
+    fn update_minimums(&mut self, counts: &Counts, node_requests: u64, seconds: Option<f64>) {
+        let served = counts.served() as f64;
+        if let Some(seconds) = seconds {
+            self.min_rate = self.min_rate.min(served / seconds.max(1.0));
+        }
+        if node_requests >= MIN_BUCKET_REQUESTS {
+            self.min_share = self.min_share.min(served / node_requests as f64);
+        }
+    }
+}
+
+/// Returns whether a proxy failed a large part of its requests in `bucket`, and clearly fewer in the `recent` period.
+fn is_ended_outage(bucket: &Counts, recent: &Counts) -> bool {
+    let [bucket, recent] = [bucket, recent].map(|counts| Tally {
+        events: counts.completed,
+        successes: counts.completed.saturating_sub(counts.failures()),
+        ..Tally::default()
+    });
+    bucket.ratio().fraction() >= INCIDENT_5XX_FRACTION && bucket.is_worse_than(recent)
 }
 
 /// A summary of one node's traffic before a change. Idle proxies are omitted.
@@ -161,24 +197,12 @@ impl Baseline {
             self.proxies.entry(proxy.clone()).or_default();
         }
         self.seconds = period.seconds;
+        let node_requests = period.frontend_total().requests;
         for (proxy, baseline) in &mut self.proxies {
-            baseline.recent = period.get(proxy);
-            baseline.rate = baseline.recent.served() as f64 / period.seconds.max(1.0);
-        }
-        let update_min_rate = true;
-        self.update_minimums(period, update_min_rate);
-    }
-
-    fn update_minimums(&mut self, period: &Interval, update_min_rate: bool) {
-        let requests = period.frontend_total().requests;
-        for (proxy, baseline) in &mut self.proxies {
-            let served = period.get(proxy).served() as f64;
-            if update_min_rate {
-                baseline.min_rate = baseline.min_rate.min(served / period.seconds.max(1.0));
-            }
-            if requests >= MIN_BUCKET_REQUESTS {
-                baseline.min_share = baseline.min_share.min(served / requests as f64);
-            }
+            let counts = period.get(proxy);
+            baseline.recent = counts;
+            baseline.rate = counts.served() as f64 / period.seconds.max(1.0);
+            baseline.update_minimums(&counts, node_requests, Some(period.seconds));
         }
     }
 }

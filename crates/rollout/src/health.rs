@@ -25,7 +25,7 @@ const INCIDENT_SCORE: f64 = 15.0;
 /// The shortest *gap* in the monitoring, such as a suspension of the agent. A single gap can open an incident.
 const GAP_SECONDS: f64 = 15.0;
 /// From this fraction of 5xx responses, a backend has an incident whatever its usual ratio is.
-const INCIDENT_5XX_FRACTION: f64 = 0.10;
+pub(crate) const INCIDENT_5XX_FRACTION: f64 = 0.10;
 /// The highest failure odds that a backend's history can excuse. The score then rises from about 8% of failures, which is
 /// safely below [`INCIDENT_5XX_FRACTION`].
 const MAX_TOLERATED_BACKEND_ODDS: f64 = 0.04;

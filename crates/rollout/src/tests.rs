@@ -670,6 +670,37 @@ fn failed_change_does_not_become_the_baseline_of_the_next() {
 }
 
 #[test]
+fn baseline_ignores_an_outage_that_has_ended() {
+    for seconds_since in [10, 90] {
+        let recovered = || {
+            let mut node = Node::after_a_minute_of(normal);
+            node.run(45, failing);
+            node.run(seconds_since, normal);
+            node
+        };
+        let apply = |traffic| recovered().apply(frontend_change(), &[], traffic);
+        assert_verdict(&apply(errors::<25>), Verdict::Failed, "5xx at backend big");
+        assert_verdict(&apply(denied), Verdict::Failed, "backend big served 0");
+        assert_verdict(&apply(normal), Verdict::Passed, "requests succeeded");
+        let (canary, _) = recovered().run_canary(frontend_change(), &[], normal, errors::<25>);
+        assert_verdict(&canary, Verdict::Failed, "5xx at backend big");
+    }
+}
+
+#[test]
+fn change_during_an_outage_is_compared_with_that_outage() {
+    for traffic in [errors::<25> as Traffic, failing] {
+        for (outage_seconds, pause_seconds) in [(10, 0), (45, 0), (45, 3)] {
+            let mut node = Node::after_a_minute_of(normal);
+            node.run(outage_seconds, traffic);
+            node.run(pause_seconds, normal);
+            let conclusion = node.apply(frontend_change(), &[], errors::<25>);
+            assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
+        }
+    }
+}
+
+#[test]
 fn change_is_not_blamed_for_requests_that_the_previous_change_left_unrouted() {
     fn unrouted<const COUNT: u64>(haproxy: &mut Haproxy) {
         normal(haproxy);
