@@ -134,6 +134,8 @@ pub(crate) struct Analysis {
     pub(crate) baseline: Baseline,
     /// The usual failure ratio of the frontends on other nodes. It applies to a frontend without a reference.
     pub(crate) usual_elsewhere: Option<Ratio>,
+    /// The requests per second that matched no route just before the change. The baseline may still omit them.
+    pub(crate) prior_unrouted_rate: f64,
     /// The traffic since the change.
     pub(crate) totals: Interval,
     tests: BTreeMap<(Metric, ProxyId), MetricTest>,
@@ -146,6 +148,7 @@ impl Analysis {
             rules,
             baseline,
             usual_elsewhere: None,
+            prior_unrouted_rate: 0.0,
             totals: Interval::default(),
             tests: BTreeMap::new(),
         }
@@ -202,7 +205,46 @@ impl Analysis {
                 self.add_evidence((metric, proxy.clone()), evidence, counts, start, seconds);
             }
         }
+        if !interval.is_partial {
+            self.observe_donors(interval);
+        }
         self.totals.add(interval);
+    }
+
+    /// Scores whether the requests of each backend that has lost a route now match none.
+    ///
+    /// Two things must coincide: more requests match no route, and the backend lacks as many. The first alone may be a
+    /// scanner, or another team's change. The second alone may be a deny rule, or another route that takes over.
+    fn observe_donors(&mut self, interval: &Interval) {
+        let (scope, seconds) = (Arc::clone(&self.scope), interval.seconds);
+        let usual = self.baseline.unrouted_rate().max(self.prior_unrouted_rate) * seconds;
+        // The square root adds a margin for Poisson noise.
+        let excess = interval.unrouted_rate() * seconds - usual - 2.0 * usual.sqrt();
+        let is_routed = |proxy: &&ProxyId| !proxy.is_frontend && !proxy.is_default_response();
+        // A backend that had no traffic may be the successor of any donor.
+        let gainers = scope.gainers.iter().filter(is_routed);
+        let successors = gainers.filter(|gainer| self.baseline.get(gainer).rate == 0.0);
+        let taken_over: f64 = successors
+            .map(|successor| interval.get(successor).requests as f64)
+            .sum();
+
+        for donor in scope.donors.iter().filter(is_routed) {
+            let expected = self.baseline.get(donor).rate * seconds;
+            if expected <= 0.0 || self.is_traffic_loss_accepted(donor) {
+                continue;
+            }
+            let counts = interval.get(donor);
+            let evidence = match excess > 0.0 {
+                true => {
+                    let suspected = (expected - excess).max(expected / 16.0);
+                    poisson_evidence(counts.requests as f64 + taken_over, expected, suspected)
+                }
+                // A quiet backend has intervals without requests, so one such interval must not reset its score.
+                false => -expected / 4.0,
+            };
+            let key = (Metric::Unrouted, donor.clone());
+            self.add_evidence(key, evidence, counts, self.totals.seconds, seconds);
+        }
     }
 
     /// Adds one interval to the [`MetricTest`] at `key`. The interval begins `start` seconds into the analysis.
@@ -508,7 +550,7 @@ impl Analysis {
     /// likely cause.
     fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let description = self.describe(proxy, metric, test);
-        if metric == Metric::Traffic {
+        if matches!(metric, Metric::Traffic | Metric::Unrouted) {
             return description;
         }
         let Some((backend, traffic_test)) = self.other_backend_without_traffic(proxy) else {
@@ -557,6 +599,13 @@ impl Analysis {
                 let expected = usual * seconds;
                 return format!(
                     "{proxy} served {served} requests in {seconds:.0} s instead of about {expected:.0}"
+                );
+            }
+            Metric::Unrouted => {
+                let loss = self.describe(proxy, Metric::Traffic, test);
+                let name = &proxy.name;
+                return format!(
+                    "{loss}, and its requests now match no route (if intended, pass --accept {name})"
                 );
             }
             Metric::Latency => {

@@ -184,6 +184,15 @@ impl Baseline {
         frontends.map(|(_, proxy)| proxy.rate).sum()
     }
 
+    /// Returns the requests per second that matched no route in the recent period.
+    pub(crate) fn unrouted_rate(&self) -> f64 {
+        let unrouted = self
+            .proxies
+            .iter()
+            .map(|(proxy, usual)| proxy.unrouted(&usual.recent) as f64);
+        unrouted.sum::<f64>() / self.seconds.max(1.0)
+    }
+
     /// Replaces this baseline with `inherited`, that of a node whose clients have moved here, if most requests are theirs.
     pub(crate) fn inherit(&mut self, inherited: &Self) {
         if inherited.request_rate() > 2.0 * self.request_rate() {

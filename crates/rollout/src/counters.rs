@@ -38,6 +38,21 @@ impl ProxyId {
     pub(crate) fn backend(name: &str) -> Self {
         Self::new(false, name)
     }
+
+    /// Returns whether this is the backend that sends a frontend's `default_response`.
+    pub(crate) fn is_default_response(&self) -> bool {
+        let parsed = FixedResponse::parse_backend_name(&self.name);
+        !self.is_frontend && parsed.is_some_and(|(_, is_default)| is_default)
+    }
+
+    /// Returns how many of this proxy's `counts` are requests that matched no route.
+    pub(crate) fn unrouted(&self, counts: &Counts) -> u64 {
+        match self.is_frontend {
+            true => counts.unanswered,
+            false if self.is_default_response() => counts.requests,
+            false => 0,
+        }
+    }
 }
 
 impl fmt::Display for ProxyId {
@@ -383,6 +398,15 @@ impl Interval {
 
     pub(crate) fn get(&self, proxy: &ProxyId) -> Counts {
         self.proxies.get(proxy).copied().unwrap_or_default()
+    }
+
+    /// Returns the requests per second that matched no route.
+    pub(crate) fn unrouted_rate(&self) -> f64 {
+        let unrouted = self
+            .proxies
+            .iter()
+            .map(|(proxy, counts)| proxy.unrouted(counts) as f64);
+        unrouted.sum::<f64>() / self.seconds.max(f64::EPSILON)
     }
 
     pub(crate) fn frontend_total(&self) -> Counts {

@@ -44,6 +44,8 @@ pub(crate) enum Metric {
     Saturation,
     /// A proxy has lost most of its usual requests.
     Traffic,
+    /// Requests that a backend used to get match no route.
+    Unrouted,
     /// Transfers that a client, a server or a timeout aborted.
     Aborts,
     Latency,
@@ -63,9 +65,12 @@ impl Metric {
             }
             Self::Rejections => Ratio::new(counts.rejections, counts.completed),
             Self::Aborts => Ratio::new(counts.aborts.min(counts.completed), counts.completed),
-            Self::Servers | Self::Ejections | Self::Saturation | Self::Traffic | Self::Latency => {
-                Ratio::default()
-            }
+            Self::Servers
+            | Self::Ejections
+            | Self::Saturation
+            | Self::Traffic
+            | Self::Unrouted
+            | Self::Latency => Ratio::default(),
         }
     }
 

@@ -252,6 +252,7 @@ impl Monitor {
         self.changes.drain(..excess);
         let mut analysis = Analysis::new(scope, rules.clone(), baseline);
         analysis.usual_elsewhere = self.usual_elsewhere;
+        analysis.prior_unrouted_rate = self.last_interval.unrouted_rate();
         self.changes.push(ChangeAnalysis {
             started_at: now,
             analysis,
@@ -614,11 +615,10 @@ impl ChangeAnalysis {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
         // A user can exempt the alarm by passing one of `names` to `--accept`. The first name is the proxy's own. For a
         // backend, the other names are modified frontends that route to it. They exempt only an alarm about lost
-        // traffic (`Metric::Traffic`), so every other alarm keeps just the first name.
-        let max_names = if alarm.metric == Metric::Traffic {
-            MAX_TRAFFIC_ALARM_NAMES
-        } else {
-            1
+        // traffic, so every other alarm keeps just the first name.
+        let max_names = match alarm.metric {
+            Metric::Traffic | Metric::Unrouted => MAX_TRAFFIC_ALARM_NAMES,
+            _ => 1,
         };
         TrafficAlarm {
             names: names.take(max_names).map(str::to_owned).collect(),

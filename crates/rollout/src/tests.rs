@@ -313,6 +313,102 @@ fn failure_reason_names_a_small_backend_that_lost_its_route() {
     }
 }
 
+/// Returns the scope of a change that removes backend `old` and its route, from a frontend without a default backend.
+fn pruned_route() -> Scope {
+    let pruned = SPEC.replace("default_backend: big", "default_response: {status: 404}");
+    let pruned = pruned.replace("routes: [", "routes: [{host: big.test, backend: big}, ");
+    let kept = pruned.replace("routes: [", "routes: [{host: old.test, backend: old}, ");
+    let kept = kept.replace("backends: [", "backends: [{name: old}, ");
+    let [before, after] = [kept, pruned].map(|text| spec::load(&text).unwrap().spec);
+    Scope::between(&before, &after)
+}
+
+/// Normal traffic, `OLD` requests to backend `old`, and `UNROUTED` requests that get the default response.
+fn routed<const OLD: u64, const UNROUTED: u64>(haproxy: &mut Haproxy) {
+    normal(haproxy);
+    haproxy.respond(Some("web:respond:default"), "hrsp_4xx", UNROUTED);
+    // A removed backend has no row.
+    if OLD > 0 {
+        haproxy.respond(Some("old"), "hrsp_2xx", OLD);
+    }
+}
+
+#[test]
+fn removing_a_route_with_traffic_fails_unless_accepted() {
+    for (before, after) in [
+        (routed::<2, 0> as Traffic, routed::<0, 2> as Traffic),
+        (routed::<20, 3>, routed::<0, 23>),
+    ] {
+        let node = || Node::after_a_minute_of(before);
+        let text = "match no route (if intended, pass --accept old)";
+        assert_verdict(
+            &node().apply(pruned_route(), &[], after),
+            Verdict::Failed,
+            text,
+        );
+        let (canary, _) = node().run_canary(pruned_route(), &[], before, after);
+        assert_verdict(&canary, Verdict::Failed, text);
+        for accepted in ["old", "web"] {
+            let conclusion = node().apply(pruned_route(), &[accepted], after);
+            assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
+        }
+    }
+
+    // Without a default response, the frontend has an alarm too. Only that of the backend counts for a team's part.
+    let mut node = Node::after_a_minute_of(routed::<20, 0>);
+    let unavailable: Traffic = |haproxy| {
+        normal(haproxy);
+        haproxy.respond(None, "hrsp_5xx", 20);
+    };
+    node.apply(pruned_route(), &[], unavailable);
+    node.run(5, unavailable);
+    let mut alarms = node.monitor.change_report().unwrap().alarms.iter();
+    assert!(alarms.any(|alarm| alarm.names[0] == "old" && alarm.is_attributable));
+}
+
+#[test]
+fn route_change_does_not_fail_unless_its_own_requests_become_unrouted() {
+    fn moved_to(haproxy: &mut Haproxy, backend: Option<&'static str>, class: &'static str) {
+        routed::<0, 3>(haproxy);
+        haproxy.respond(backend, class, 20);
+    }
+    let denied_by_rule: Traffic = |haproxy| {
+        moved_to(haproxy, None, "hrsp_4xx");
+        haproxy.add(FRONTEND, "web", &["dreq"], 20);
+    };
+    let retired: Traffic =
+        |haproxy| moved_to(haproxy, Some("web:respond:0123456789abcdef"), "hrsp_4xx");
+    let servers_404: Traffic = |haproxy| moved_to(haproxy, Some("big"), "hrsp_4xx");
+    let renamed: Traffic = |haproxy| moved_to(haproxy, Some("green"), "hrsp_2xx");
+    let (mut rename, mut modified_route) = (pruned_route(), pruned_route());
+    rename.gainers.insert(ProxyId::backend("green"));
+    modified_route.gainers.insert(ProxyId::backend("old"));
+    for (scope, before, after) in [
+        (pruned_route(), routed::<20, 3> as Traffic, denied_by_rule),
+        (pruned_route(), routed::<20, 3>, retired),
+        (pruned_route(), routed::<20, 3>, servers_404),
+        // In the remaining cases, a scanner starts with the change.
+        (pruned_route(), routed::<0, 0>, routed::<0, 20>),
+        (modified_route, routed::<20, 0>, routed::<20, 20>),
+        (rename, routed::<20, 0>, renamed),
+    ] {
+        let conclusion = Node::after_a_minute_of(before).apply(scope, &[], after);
+        assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
+    }
+
+    // The previous change has left requests unrouted, and its alarm keeps them out of the baseline.
+    let mut node = Node::after_a_minute_of(routed::<20, 3>);
+    node.apply(frontend_change(), &[], |haproxy| {
+        routed::<20, 53>(haproxy);
+        haproxy.respond(Some("big"), "hrsp_5xx", 50);
+    });
+    let conclusion = node.apply(pruned_route(), &[], |haproxy| {
+        routed::<0, 53>(haproxy);
+        haproxy.respond(Some("big"), "hrsp_2xx", 20);
+    });
+    assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
+}
+
 #[test]
 fn renamed_frontend_is_compared_with_its_old_baseline() {
     let renamed = || scope_of_edit("name: web", "name: edge");
