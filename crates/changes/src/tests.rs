@@ -13,7 +13,7 @@ use hafleet_cluster::Expect;
 use hafleet_dataplane::{LocalConfigStore, LocalNode, Renderer, SpecOrigin};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{CanaryState, LocalConfiguration};
-use hafleet_model::rollout::Rollout;
+use hafleet_model::rollout::{ProblemKey, Rollout};
 use hafleet_model::{Digest, DocumentKind, NodeId};
 use hafleet_query::{PartialResult, PartialResultRequest};
 use hafleet_rollout::Baseline;
@@ -65,7 +65,7 @@ impl NodeStatistics for IdleFleet {
 }
 
 impl CriticalProblems for IdleFleet {
-    fn critical(&self) -> BTreeSet<String> {
+    fn critical(&self) -> BTreeSet<ProblemKey> {
         BTreeSet::new()
     }
 }

@@ -7,6 +7,8 @@
 //! `[part shop/*] …`. Agents of all versions replicate and show comments, whereas older agents would drop a new field of
 //! the revision's `Header`.
 
+use std::fmt;
+
 use crate::spec::PartSelection;
 use crate::{Header, Revision};
 
@@ -21,6 +23,19 @@ pub enum RevisionLabel<'a> {
     Feed(&'a str),
     /// A part change, with the parts that it may have changed.
     Part(PartSelection),
+}
+
+/// The failed change that a revision reverts. Its text is the revision's comment, and is a stored format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RevertLabel<'a> {
+    pub revision: Revision,
+    pub reason: &'a str,
+}
+
+impl fmt::Display for RevertLabel<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{ROLLBACK_PREFIX} {}: {}", self.revision, self.reason)
+    }
 }
 
 impl Header {
@@ -40,10 +55,21 @@ impl Header {
 
     /// Returns whether the comment marks the revision as a rollback or a revert.
     pub fn is_rollback(&self) -> bool {
+        self.unlabelled_comment().starts_with(ROLLBACK_PREFIX)
+    }
+
+    /// Returns what the revision reverts, if it is a revert.
+    pub fn revert(&self) -> Option<RevertLabel<'_>> {
+        let rest = self.unlabelled_comment().strip_prefix(ROLLBACK_PREFIX)?;
+        let (revision, reason) = rest.strip_prefix(' ')?.split_once(": ")?;
+        let revision = revision.parse().ok()?;
+        Some(RevertLabel { revision, reason })
+    }
+
+    fn unlabelled_comment(&self) -> &str {
         let is_labelled = self.feed_file().or(self.part()).is_some();
         let labelled = self.comment.split_once("] ").filter(|_| is_labelled);
-        let comment = labelled.map_or(self.comment.as_str(), |(_, comment)| comment);
-        comment.starts_with(ROLLBACK_PREFIX)
+        labelled.map_or(&self.comment, |(_, comment)| comment)
     }
 
     fn label(&self, prefix: &str) -> Option<&str> {
@@ -73,5 +99,41 @@ pub fn stored_comment(comment: &str, label: Option<RevisionLabel<'_>>) -> String
             format!("\"{comment}\"")
         }
         None => comment.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Digest, DocumentKind, RevisionId, Term};
+
+    #[test]
+    fn revert_label_has_the_format_of_release_0_5() {
+        let label = RevertLabel {
+            revision: Revision::new(Term(1), 5),
+            reason: "on lb1: errors",
+        };
+        assert_eq!(label.to_string(), "roll back 1.5: on lb1: errors");
+        for (comment, expected) in [
+            ("roll back 1.5: on lb1: errors", Some(label)),
+            ("[part shop/*] roll back 1.5: on lb1: errors", Some(label)),
+            ("roll back to 1.5: on lb1: errors", None),
+            ("do not roll back 1.5: on lb1: errors", None),
+        ] {
+            let header = Header {
+                kind: DocumentKind::Spec,
+                id: RevisionId {
+                    revision: Revision::new(Term(1), 6),
+                    digest: Digest::of(b""),
+                },
+                parent: None,
+                author: String::new(),
+                comment: comment.to_owned(),
+                written_at_ms: 0,
+                fleet_id: None,
+                attachments: Vec::new(),
+            };
+            assert_eq!(header.revert(), expected, "{comment}");
+        }
     }
 }

@@ -109,10 +109,10 @@ pub struct RolloutPlan {
     /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// The critical problems that `hafleet status` reported before the rollout started, each identified by its ID and
-    /// subject. Any other critical problem stops the rollout from advancing.
+    /// The critical problems that `hafleet status` reported before the rollout started. Any other critical problem
+    /// stops the rollout from advancing.
     #[serde(rename = "known", default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub preexisting_problems: BTreeSet<String>,
+    pub preexisting_problems: BTreeSet<ProblemKey>,
     /// The index of the current wave in `rules.waves`.
     pub wave: usize,
     /// Why the rollout is waiting for a user; `None` while it advances automatically.
@@ -125,6 +125,33 @@ pub struct RolloutPlan {
     /// The result of the wave that led to the pause or to the promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conclusion: Option<Conclusion>,
+}
+
+/// The identity of a problem in `hafleet status`. It is stored as `ID SUBJECT`, or as `ID` without a subject.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub struct ProblemKey {
+    pub id: String,
+    pub subject: String,
+}
+
+impl ProblemKey {
+    pub const BACKEND_DOWN: &str = "backend-down";
+    pub const BACKEND_DOWN_ON_SOME: &str = "backend-down-on-some";
+}
+
+impl From<String> for ProblemKey {
+    fn from(text: String) -> Self {
+        let (id, subject) = text.split_once(' ').unwrap_or((&text, ""));
+        let (id, subject) = (id.to_owned(), subject.to_owned());
+        Self { id, subject }
+    }
+}
+
+impl From<ProblemKey> for String {
+    fn from(key: ProblemKey) -> Self {
+        format!("{} {}", key.id, key.subject).trim_end().to_owned()
+    }
 }
 
 /// The result of the traffic analysis of a change.
@@ -193,6 +220,14 @@ impl RolloutPlan {
             promoted: None,
             conclusion: None,
         }
+    }
+
+    /// Returns the backends that had no available server on some node before the rollout started.
+    pub fn down_before(&self) -> BTreeSet<String> {
+        let ids = [ProblemKey::BACKEND_DOWN, ProblemKey::BACKEND_DOWN_ON_SOME];
+        let problems = self.preexisting_problems.iter();
+        let outages = problems.filter(|problem| ids.contains(&problem.id.as_str()));
+        outages.map(|problem| problem.subject.clone()).collect()
     }
 
     /// Returns how far ahead [`Rollout::renew`] sets the deadline. The deadline must leave time for a wave's analysis.

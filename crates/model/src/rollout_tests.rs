@@ -351,3 +351,17 @@ fn automatic_rollout_can_be_renewed_and_promoted() {
     // A promoted rollout is removed without leaving a rollback record.
     assert_eq!((overrides.rollout, overrides.rollback), (None, None));
 }
+
+#[test]
+fn plan_keeps_the_problems_that_release_0_5_stored() {
+    let known = serde_json::json!([
+        "backend-down app",
+        "backend-down-on-some api",
+        "backend-errors shop",
+        "no-leader"
+    ]);
+    let stored = serde_json::json!({"rules": {}, "wave": 0, "known": known});
+    let plan: RolloutPlan = serde_json::from_value(stored).unwrap();
+    assert_eq!(Vec::from_iter(plan.down_before()), ["api", "app"]);
+    assert_eq!(serde_json::to_value(plan).unwrap()["known"], known);
+}

@@ -8,6 +8,7 @@ use hafleet_cluster::Member;
 use hafleet_model::NodeId;
 use hafleet_model::overrides::{AdminState, MaintenanceTarget, ServerOverride};
 use hafleet_model::report::{DataPlaneHealth, DegradedBackend};
+use hafleet_model::rollout::ProblemKey;
 use hafleet_model::spec::PartId;
 use hafleet_query::{Level, Problem};
 
@@ -93,8 +94,11 @@ impl BackendFailures<'_> {
         }
         let name = self.name;
         let (problem_id, location) = match nodes.len() == self.balancer_count {
-            true => ("backend-down", "any load balancer".to_owned()),
-            false => ("backend-down-on-some", format_names(&node_ids(&nodes))),
+            true => (ProblemKey::BACKEND_DOWN, "any load balancer".to_owned()),
+            false => (
+                ProblemKey::BACKEND_DOWN_ON_SOME,
+                format_names(&node_ids(&nodes)),
+            ),
         };
         let symptom = format!("{name} has no server up on {location}");
         // If only one of several nodes is affected, suggest draining that node.

@@ -30,6 +30,7 @@ use hafleet_dataplane::LocalNode;
 use hafleet_haproxy::{NodeTraffic, OldProcess, OldServers};
 use hafleet_identity::{Caller, CertificateDetails, certificate, intermediate_ca};
 use hafleet_model::overrides::{Overrides, Provenance, Removal};
+use hafleet_model::rollout::ProblemKey;
 use hafleet_model::rollout::Rollout;
 use hafleet_model::spec::{Mode, NodeAddress};
 use hafleet_model::{DocumentKind, NodeId, RevisionId, with_causes};
@@ -173,13 +174,12 @@ pub(crate) struct StatusSource {
 }
 
 impl CriticalProblems for StatusSource {
-    /// Returns each critical problem as `ID SUBJECT`, or as `ID` if it has no subject.
-    fn critical(&self) -> BTreeSet<String> {
+    fn critical(&self) -> BTreeSet<ProblemKey> {
         let view = self.fleet.view();
         let problems = self.problems(&view, None).into_iter();
         let critical = problems.filter(|problem| problem.level == Level::Critical);
-        let keys = critical.map(|problem| format!("{} {}", problem.id, problem.subject));
-        keys.map(|key| key.trim_end().to_owned()).collect()
+        let keys = critical.map(|Problem { id, subject, .. }| ProblemKey { id, subject });
+        keys.collect()
     }
 }
 

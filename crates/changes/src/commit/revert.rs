@@ -8,7 +8,7 @@ use hafleet_api::call::WriteIntent;
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{abridged, block_in_place};
-use hafleet_model::feed::RevisionLabel;
+use hafleet_model::feed::{RevertLabel, RevisionLabel};
 use hafleet_model::overrides::{AdminState, ServerPath};
 use hafleet_model::spec::{Backend, LoadedSpec, Server};
 use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
@@ -159,11 +159,6 @@ impl Change {
     }
 }
 
-/// Returns the start of the comment of the revision that reverts `revision`.
-fn comment_prefix(revision: Revision) -> String {
-    format!("roll back {revision}: ")
-}
-
 /// Returns the outcome of `revision`, which later revisions have overwritten. Among them may be its revert, if a leader
 /// failed before it could record the outcome.
 pub(crate) fn overwritten_outcome(
@@ -172,10 +167,9 @@ pub(crate) fn overwritten_outcome(
 ) -> Result<ChangeOutcome, Failure> {
     let mut later = spec_headers(fleet)?;
     later.retain(|header| header.id.revision > revision);
-    let prefix = comment_prefix(revision);
     let revert = later.iter().find_map(|header| {
-        let (_, reason) = header.comment.split_once(&prefix)?;
-        Some(ChangeOutcome::reverted(reason, header.id.revision))
+        let label = header.revert().filter(|label| label.revision == revision)?;
+        Some(ChangeOutcome::reverted(label.reason, header.id.revision))
     });
     let author = later
         .first()
@@ -268,11 +262,11 @@ impl SpecWriter {
         };
         let force = false;
         let summary: String = reason.chars().take(MAX_REASON_CHARS).collect();
-        let intent = WriteIntent::new(
-            author.to_owned(),
-            comment_prefix(revision) + &summary,
-            force,
-        );
+        let label = RevertLabel {
+            revision,
+            reason: &summary,
+        };
+        let intent = WriteIntent::new(author.to_owned(), label.to_string(), force);
         let spec = self.validate(&reverted.text, origin, &intent).await?;
         let expect = Expect::Exactly(current.revision_id());
         let written = self.commit(spec, CommitCause::Revert(&change), expect, intent);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_model::NodeId;
+use hafleet_model::rollout::ProblemKey;
 use hafleet_query::{PartialResult, PartialResultRequest};
 use hafleet_rollout::Baseline;
 use hafleet_state::{Fleet, PartialResultError};
@@ -45,8 +46,7 @@ pub trait NodeStatistics: Send + Sync {
 
 /// The fleet's critical problems, as `hafleet status` lists them.
 pub trait CriticalProblems: Send + Sync {
-    /// Returns one string per current critical problem, made of the problem's ID and subject.
-    fn critical(&self) -> BTreeSet<String>;
+    fn critical(&self) -> BTreeSet<ProblemKey>;
 }
 
 /// The state transitions of rollouts, shared by the RPC handlers and the leader's controller.

@@ -123,14 +123,10 @@ impl LastWave {
     ) -> Result<Option<RolloutEnding>, Failure> {
         let plan = rollout.plan.as_ref().ok_or(Failure::NoRollout)?;
         let process_failure = self.check_processes(rollouts, revision).await;
-        // Each entry consists of a problem's ID and subject.
-        let problems = plan.preexisting_problems.iter();
-        let outages =
-            problems.filter_map(|problem| problem.strip_prefix("backend-down")?.split_once(' '));
         let criteria = Criteria {
             depth: Depth::LastWave,
             accept: &plan.accept,
-            down_before: &outages.map(|(_, backend)| backend.to_owned()).collect(),
+            down_before: &plan.down_before(),
         };
         let outcome = rollouts.assess_change(revision, &criteria)?;
         if self.rollback_reason.is_none() {

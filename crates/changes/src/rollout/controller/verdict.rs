@@ -81,6 +81,7 @@ impl RolloutController {
         let new_problems: Vec<_> = critical
             .difference(&plan.preexisting_problems)
             .cloned()
+            .map(String::from)
             .collect();
         if !new_problems.is_empty() {
             // New critical problems delay the next wave. If they persist until the analysis timeout, pause the rollout.
