@@ -14,6 +14,9 @@
 //! - [`files`]: the files that accompany a spec. [`edit`]: edits of the YAML text that preserve comments.
 //! - [`parts`]: the teams' parts that accompany a spec.
 //! - [`line_shift`]: maps line numbers back to the text that the caller submitted.
+
+// The compiler must prove that the leader's deeply nested futures are `Send`.
+#![recursion_limit = "256"]
 #![cfg_attr(
     test,
     allow(

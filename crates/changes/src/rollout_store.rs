@@ -49,6 +49,17 @@ impl RolloutEnding {
     }
 }
 
+impl From<ChangeOutcome> for RolloutEnding {
+    fn from(outcome: ChangeOutcome) -> Self {
+        let conclusion = match outcome.kind {
+            OutcomeKind::Passed => Conclusion::passed(outcome.reason),
+            OutcomeKind::Inconclusive => Conclusion::inconclusive(outcome.reason),
+            _ => return Self::Unsuccessful(outcome),
+        };
+        Self::Completed(conclusion, outcome.stalled_nodes)
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct RolloutStore {
     pub(crate) fleet: Fleet,

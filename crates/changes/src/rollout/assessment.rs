@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use super::Rollouts;
 use super::analysis::scope;
+use super::excuses::{Excuses, Expected};
 use crate::commit::revert::{Change, overwritten_outcome};
 
 /// How long the sources of a changed backend may take to list a server.
@@ -39,16 +40,6 @@ pub(crate) enum Depth {
     /// Only rejections and outages fail the change.
     Health,
     Traffic,
-    /// Like `Traffic`, but the caller decides whether a rejection is evidence against the change.
-    LastWave,
-}
-
-pub(crate) struct Criteria<'a> {
-    pub(crate) depth: Depth,
-    /// The frontends and backends whose failures are expected.
-    pub(crate) accept: &'a BTreeSet<String>,
-    /// The backends that had no available server before the change.
-    pub(crate) down_before: &'a BTreeSet<String>,
 }
 
 /// The state of the latest assessments. Losing it, for example with the leadership, only restarts their timers.
@@ -63,15 +54,10 @@ struct ChangeCheck {
     outages: OutageCheck,
     /// The backends that had servers and now depend on changed sources alone, with those sources.
     changed_sources: Vec<(String, Vec<SourceId>)>,
-    /// The proxies that the change can affect. A node's analysis may cover other changes as well.
-    scope: Arc<Scope>,
-    /// The old and new backends of the part, if the change concerns a single part. Only they can fail it.
-    part_backends: Option<BTreeSet<String>>,
-    /// The newest revision that the following fields reflect.
+    excuses: Excuses,
+    /// The newest revision that `excuses` and `is_overwritten` reflect.
     compared_with: Revision,
     is_overwritten: bool,
-    /// The backends of the parts that teams have changed since. A team's mistake must not revert another change.
-    later_backends: BTreeSet<String>,
     /// Every placement of a floating IP that has been seen, and when the last new one appeared.
     placements: BTreeSet<(IpAddr, NodeId)>,
     takeover_at: Option<Instant>,
@@ -112,15 +98,18 @@ impl ChangeCheck {
                 after,
                 &fleet.endpoints.newest().readable.endpoints,
             ),
-            scope: Arc::new(
-                parent
-                    .as_ref()
-                    .map_or_else(Scope::global, |parent| scope(parent, &loaded)),
-            ),
-            part_backends,
+            excuses: Excuses {
+                parent: header.parent.map(|parent| parent.revision),
+                scope: Arc::new(
+                    parent
+                        .as_ref()
+                        .map_or_else(Scope::global, |parent| scope(parent, &loaded)),
+                ),
+                part_backends,
+                ..Excuses::default()
+            },
             compared_with: revision,
             is_overwritten: false,
-            later_backends: BTreeSet::new(),
             placements: fleet.view().floating_ips().collect(),
             takeover_at: None,
         })
@@ -144,7 +133,9 @@ impl ChangeCheck {
                 .iter()
                 .filter(|backend| backend.part.is_some());
             let later = team_backends.filter(|backend| !changed.backends.contains(backend));
-            self.later_backends = later.map(|backend| backend.name.clone()).collect();
+            self.excuses.later_backends = later.map(|backend| backend.name.clone()).collect();
+            let team_frontends = current.teams.iter().map(|team| team.frontend.clone());
+            self.excuses.team_frontends = team_frontends.collect();
             // Discovery stops reading a source that a later revision has removed.
             self.changed_sources.retain(|(name, ids)| {
                 let mut backends = current.backends.iter();
@@ -159,17 +150,10 @@ impl ChangeCheck {
         Ok(())
     }
 
-    /// Returns whether a failure of `proxy` is somebody else's.
-    fn is_unrelated(&self, proxy: &str) -> bool {
-        match &self.part_backends {
-            Some(backends) => !backends.contains(proxy),
-            None => self.later_backends.contains(proxy),
-        }
-    }
-
     /// Checks that each changed backend has a server that its sources list. The removal guard and `keep_healthy` would
     /// hide a mistyped source until the analysis is over.
-    fn assess_sources(&self, fleet: &Fleet, accept: &BTreeSet<String>) -> Option<Assessment> {
+    fn assess_sources(&self, fleet: &Fleet) -> Option<Assessment> {
+        let accept = &self.excuses.expected.accepted;
         let endpoints = fleet.endpoints.newest().readable.endpoints;
         let lists_servers = |id: &SourceId| {
             endpoints
@@ -199,35 +183,11 @@ impl ChangeCheck {
             .then(|| Assessment::Pending("clients have just moved to another node".to_owned()))
     }
 
-    fn assess_traffic(
-        &self,
-        fleet: &Fleet,
-        revision: Revision,
-        accept: &BTreeSet<String>,
-    ) -> Assessment {
-        let view = fleet.view();
-        let analyses = balancers(&view).filter_map(|report| report.analysis_for(revision));
-        let mut alarms = analyses.flat_map(|analysis| &analysis.alarms);
-        // The errors of a team's backend also show at the frontend that it shares with others.
-        let has_later_failure = alarms.any(|alarm| {
-            alarm
-                .names
-                .first()
-                .is_some_and(|proxy| self.later_backends.contains(proxy))
-        });
-        let newest = fleet.specs.newest().filter(|_| has_later_failure);
-        let is_shared_frontend = |proxy: &String| {
-            let mut teams = newest.iter().flat_map(|newest| &newest.spec.teams);
-            teams.any(|team| team.frontend == *proxy)
-        };
-        combine_analyses(&view, revision, |names| {
-            let is_unrelated = |proxy: &String| {
-                !self.scope.includes_name(proxy)
-                    || self.is_unrelated(proxy)
-                    || is_shared_frontend(proxy)
-            };
-            names.first().is_some_and(is_unrelated)
-                || names.iter().any(|name| accept.contains(name))
+    fn assess_traffic(&self, view: &View, revision: Revision) -> Assessment {
+        let analyses = balancers(view).filter_map(|report| report.analysis_for(revision));
+        let alarms: Vec<_> = analyses.flat_map(|analysis| &analysis.alarms).collect();
+        combine_analyses(view, revision, |names| {
+            self.excuses.covers_alarm(names, &alarms)
         })
     }
 }
@@ -237,19 +197,25 @@ impl Rollouts {
     pub(crate) fn assess_change(
         &self,
         revision: Revision,
-        criteria: &Criteria<'_>,
+        depth: Depth,
+        expected: Expected,
     ) -> Result<ChangeOutcome, Failure> {
-        let key = (revision, criteria.depth);
+        let key = (revision, depth);
         // Work on a copy, so that the lock is not held while specs are parsed.
         let cached = self.checks.0.lock().get(&key).cloned();
-        let mut check = cached.map_or_else(
-            || ChangeCheck::new(&self.fleet, revision, criteria.depth),
-            Ok,
-        )?;
+        let mut check =
+            cached.map_or_else(|| ChangeCheck::new(&self.fleet, revision, depth), Ok)?;
         check.compare_with_newest(&self.fleet, revision)?;
-        let mut outcome = self.run_checks(&mut check, revision, criteria);
+        check.excuses.expected = expected;
+        let maintenance = self.fleet.overrides.unexpired().maintenance.into_keys();
+        let backends = maintenance.filter_map(|target| match target {
+            MaintenanceTarget::Backend(backend) => Some(backend),
+            MaintenanceTarget::Host(_) => None,
+        });
+        check.excuses.in_maintenance = backends.collect();
+        let mut outcome = self.run_checks(&mut check, revision, depth);
         if let Ok(outcome) = &mut outcome
-            && criteria.depth != Depth::Health
+            && depth != Depth::Health
             && matches!(
                 outcome.kind,
                 OutcomeKind::Pending | OutcomeKind::Inconclusive
@@ -274,44 +240,33 @@ impl Rollouts {
         &self,
         check: &mut ChangeCheck,
         revision: Revision,
-        criteria: &Criteria<'_>,
+        depth: Depth,
     ) -> Result<ChangeOutcome, Failure> {
-        let Criteria {
-            depth,
-            accept,
-            down_before,
-        } = *criteria;
         let (fleet, view) = (&self.fleet, self.fleet.view());
         // A plain `--wait` asks only whether the nodes got as far as this revision.
         if check.is_overwritten && depth != Depth::Health {
             return overwritten_outcome(fleet, revision);
         }
 
-        let applied = assess_progress(&view, revision, depth);
+        let applied = assess_progress(&view, revision, depth, &check.excuses);
         if applied.is_none() {
             check.applied_at.get_or_insert_with(Instant::now);
         }
         let applied_for = check.applied_at.map(|at| at.elapsed()).unwrap_or_default();
         let mut outages = outages(&view);
-        // Servers are expected to stop during the maintenance of their backend.
-        let maintenance = fleet.overrides.unexpired().maintenance;
-        outages.retain(|Outage { backend, .. }| {
-            !check.is_unrelated(backend)
-                && !accept.contains(backend)
-                && !maintenance.contains_key(&MaintenanceTarget::Backend(backend.clone()))
-        });
+        outages.retain(|outage| !check.excuses.covers_outage(&outage.backend));
         let health = check.outages.observe(
             check.started_at.elapsed(),
             applied_for,
             &outages,
-            down_before,
+            &check.excuses.expected.down_before,
         );
         let mut assessments = Vec::from_iter(applied);
         assessments.push(health);
         if depth != Depth::Health {
-            assessments.extend(check.assess_sources(fleet, accept));
+            assessments.extend(check.assess_sources(fleet));
             assessments.extend(check.assess_takeovers(&view));
-            assessments.push(check.assess_traffic(fleet, revision, accept));
+            assessments.push(check.assess_traffic(&view, revision));
         }
 
         // Any failure decides immediately. Otherwise all checks must finish, and the last one gives the verdict.
@@ -329,7 +284,7 @@ impl Rollouts {
                 if depth == Depth::Traffic && conclusion.verdict == Verdict::Passed =>
             {
                 describe_partial_revert(fleet, revision)
-                    .or_else(|| describe_unreverted(fleet, revision, &check.scope))
+                    .or_else(|| describe_unreverted(fleet, revision, &check.excuses.scope))
                     .map_or(conclusion, Conclusion::inconclusive)
                     .into()
             }
@@ -464,7 +419,12 @@ fn may_hold_vip(view: &View, silent: &NodeReport) -> bool {
 }
 
 /// Returns a failure if a node has rejected `revision`, and `None` once all nodes run it or a later revision.
-fn assess_progress(view: &View, revision: Revision, depth: Depth) -> Option<Assessment> {
+fn assess_progress(
+    view: &View,
+    revision: Revision,
+    depth: Depth,
+    excuses: &Excuses,
+) -> Option<Assessment> {
     let mut pending = None;
     for report in balancers(view) {
         let NodeReport { id, apply, .. } = report;
@@ -478,9 +438,9 @@ fn assess_progress(view: &View, revision: Revision, depth: Depth) -> Option<Asse
             ApplyState::Failed {
                 revision: failed,
                 error,
-                ..
+                running,
             } if *failed >= revision => {
-                if depth != Depth::LastWave {
+                if !excuses.covers_rejection(*running) {
                     let reason = format!("{id} rejected it: {error}");
                     return Some(Assessment::Done(Conclusion::failed(reason)));
                 }

@@ -4,10 +4,12 @@
 pub(crate) mod analysis;
 pub(crate) mod assessment;
 pub mod controller;
+pub(crate) mod excuses;
 mod history;
 pub(crate) mod outcomes;
 pub(crate) mod start;
 pub(crate) mod status;
+mod watch;
 pub(crate) mod waves;
 
 use std::collections::BTreeSet;
@@ -20,7 +22,7 @@ use hafleet_model::rollout::ProblemKey;
 use hafleet_query::{PartialResult, PartialResultRequest};
 use hafleet_rollout::Baseline;
 use hafleet_state::{Fleet, PartialResultError};
-use tokio::sync::watch;
+use tokio::sync::watch::Sender;
 
 use crate::commit::SpecWriter;
 use crate::rollout_store::RolloutStore;
@@ -59,7 +61,7 @@ pub struct Rollouts {
     pub(crate) statistics: Arc<dyn NodeStatistics>,
     pub(crate) problems: Arc<dyn CriticalProblems>,
     /// The status of the wave that this node is analysing as the leader.
-    pub(crate) status: watch::Sender<Option<RolloutStatus>>,
+    pub(crate) status: Sender<Option<RolloutStatus>>,
     pub(crate) checks: ChangeChecks,
     /// The outcomes of the rollouts that ended while this node was the leader.
     pub outcomes: RolloutOutcomes,

@@ -30,7 +30,8 @@ use tonic::{Request, Response};
 use crate::commit::revert::{Change, overwritten_outcome};
 use crate::parts;
 use crate::rollout::Rollouts;
-use crate::rollout::assessment::{Criteria, Depth, combine_analyses};
+use crate::rollout::assessment::{Depth, combine_analyses};
+use crate::rollout::excuses::Expected;
 use crate::rollout::start::NewRollout;
 use crate::rollout::status::{
     analysis_message, comparison_message, rollback_message, rollout_message,
@@ -214,12 +215,12 @@ pub async fn change_outcome(
     {
         ChangeOutcome::new(OutcomeKind::Pending, "the leader is watching the change")
     } else if let Some(depth) = depth {
-        let criteria = Criteria {
-            depth,
-            accept: &request.accept.into_iter().collect(),
-            down_before: &request.down_before.into_iter().collect(),
+        let expected = Expected {
+            accepted: request.accept.into_iter().collect(),
+            down_before: request.down_before.into_iter().collect(),
+            repeated_rejections: false,
         };
-        rollouts.assess_change(revision, &criteria)?
+        rollouts.assess_change(revision, depth, expected)?
     } else {
         ChangeOutcome::new(OutcomeKind::Applied, "")
     };

@@ -6,7 +6,7 @@
 //! An *alarm* is a suspected regression. After an alarm, the leader may *suspend* the wave by emptying `nodes`. The
 //! canaries then return to the committed spec. A *retry* runs the candidate on them again, to confirm the alarm.
 //!
-//! The *last wave* has no canaries: the candidate has become the spec, and [`last_wave`] monitors it on all nodes.
+//! The *last wave* has no canaries: the candidate has become the spec, and [`WatchController`] watches it.
 
 mod last_wave;
 mod poll;
@@ -19,8 +19,10 @@ use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_cluster::View;
-use hafleet_model::rollout::Rollout;
-use hafleet_model::{Attachments, Document, DocumentKind, NodeId, Overrides, Term, with_causes};
+use hafleet_model::rollout::{Conclusion, Rollout};
+use hafleet_model::{
+    Attachments, Digest, Document, DocumentKind, NodeId, Overrides, Term, with_causes,
+};
 use hafleet_rollout::{Canary, CanaryAction, CanaryProgress};
 use hafleet_state::{LeaderTask, Outcome, Schedule, now_ms, wait_until, watch_for};
 use tokio::sync::watch;
@@ -28,7 +30,6 @@ use tokio::time::Instant;
 
 use super::Rollouts;
 use super::status::RolloutStatus;
-use last_wave::LastWave;
 use poll::Poller;
 pub use watches::WatchController;
 
@@ -48,12 +49,12 @@ pub struct RolloutController {
     view: watch::Receiver<Arc<View>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
 
-    /// The canary wave that this node is analysing. The last wave is tracked in `last_wave` instead.
+    /// The canary wave that this node is analysing.
     wave: Option<Wave>,
     /// The rollout that was running in the loop's previous iteration. It is used to detect that the rollout has ended.
     previous_rollout: Option<Arc<Rollout>>,
-    /// The monitoring of a candidate that has just been promoted to all nodes.
-    last_wave: Option<LastWave>,
+    /// The verdict with which this node last advanced a rollout, and that rollout's digest. A promotion records it.
+    last_verdict: Option<(Digest, Conclusion)>,
     /// When this node first saw that the rollout is unassigned. `None` while this node is analysing a wave.
     unassigned_since: Option<Instant>,
     /// When the loop must wake up for its next poll, or for [`UNASSIGNED_TIMEOUT`]. Each iteration sets it again.
@@ -89,19 +90,19 @@ impl RolloutController {
             rollouts,
             wave: None,
             previous_rollout: None,
-            last_wave: None,
+            last_verdict: None,
             unassigned_since: None,
             next_poll: None,
         }
     }
 
-    /// Polls the current canary wave or last wave once, and acts on the result.
+    /// Polls the current canary wave once, and acts on the result.
     async fn poll_wave(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.active_rollout() else {
             (self.wave, self.unassigned_since) = (None, None);
-            return self.poll_last_wave().await;
+            return self.complete_promotion().await;
         };
-        self.last_wave = None;
+        self.last_verdict = None;
 
         let mut wave = match self.wave.take() {
             Some(wave) if wave.is_same_wave(&rollout) => wave.with_stored_rollout(rollout),
@@ -135,6 +136,23 @@ impl RolloutController {
             wave.pending_action = None;
         }
         Ok(())
+    }
+
+    /// Records a promotion in the overrides, if only its spec has been written so far.
+    async fn complete_promotion(&self) -> Result<(), Failure> {
+        let Rollouts { fleet, store, .. } = &self.rollouts;
+        let stored = fleet.overrides.unexpired().rollout;
+        let is_unrecorded = stored.is_some_and(|stored| stored.promoted().is_none());
+        let Some(rollout) = fleet.promoted_rollout().filter(|_| is_unrecorded) else {
+            return Ok(());
+        };
+        let verdict = self.last_verdict.as_ref();
+        let conclusion = verdict
+            .filter(|(digest, _)| *digest == rollout.submitted_digest)
+            .map(|(_, conclusion)| conclusion);
+        store
+            .record_promotion(&rollout, conclusion, &rollout_author(&self.rollouts))
+            .await
     }
 
     /// Carries out a decision of the analysis by writing it to the overrides.
@@ -256,7 +274,7 @@ impl RolloutController {
         change: impl Fn(&mut Overrides),
     ) -> Result<(), Failure> {
         let is_expected = |stored: &Rollout| has_same_candidate_and_nodes(stored, expected);
-        let author = self.author();
+        let author = rollout_author(&self.rollouts);
         let rollouts = &self.rollouts;
         let files = Attachments::default();
         rollouts
@@ -335,6 +353,11 @@ fn has_same_candidate_and_nodes(stored: &Rollout, expected: &Rollout) -> bool {
     stored.submitted_digest == expected.submitted_digest && has_same_nodes
 }
 
+/// Returns the author of the leader's writes for a rollout, such as `lb1 (trial)`. A rollout used to be called a trial.
+fn rollout_author(rollouts: &Rollouts) -> String {
+    format!("{} (trial)", rollouts.fleet.node)
+}
+
 /// Returns when to retry a failed round. That round may have written the overrides, which must not start the retry:
 /// the leader would otherwise write in a tight loop while no quorum stores its writes.
 fn schedule_retry(overrides: &mut watch::Receiver<Option<Arc<Document>>>) -> Instant {
@@ -383,7 +406,7 @@ impl LeaderTask for RolloutController {
 
     fn step_down(&mut self) {
         (self.wave, self.unassigned_since) = (None, None);
-        (self.previous_rollout, self.last_wave) = (None, None);
+        (self.previous_rollout, self.last_verdict) = (None, None);
         self.publish_status();
     }
 }

@@ -15,8 +15,7 @@ use hafleet_rollout::{AnalysisRules, Assessment};
 use hafleet_state::now_ms;
 use tokio::time::Instant;
 
-use super::last_wave::LastWave;
-use super::{RollbackCause, RolloutController, Wave, has_same_candidate_and_nodes};
+use super::{RollbackCause, RolloutController, Wave, has_same_candidate_and_nodes, rollout_author};
 use crate::rollout::waves::Advance;
 
 /// The `settle` time of a manual rollout. An automatic rollout takes this time from its [`RolloutPlan`], but a manual
@@ -136,9 +135,7 @@ impl RolloutController {
         rollout: &Arc<Rollout>,
         conclusion: Option<Conclusion>,
     ) -> Result<(), Failure> {
-        // This call may promote the candidate. A promotion is the last wave, which reaches all remaining nodes and is
-        // also monitored. Prepare that monitoring in advance.
-        self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
+        self.last_verdict = conclusion.map(|conclusion| (rollout.submitted_digest, conclusion));
         let provenance = &rollout.provenance;
         let force = false;
         let intent = WriteIntent::new(provenance.author.clone(), provenance.comment.clone(), force);
@@ -157,12 +154,6 @@ impl RolloutController {
         Ok(())
     }
 
-    /// Returns the author to record for this controller's writes, such as `lb1 (trial)`. A rollout used to be called a
-    /// trial.
-    pub(super) fn author(&self) -> String {
-        format!("{} (trial)", self.rollouts.fleet.node)
-    }
-
     /// Applies `change` to the stored rollout and renews its deadline. Fails if `rollout` has been replaced.
     async fn update_rollout(
         &self,
@@ -174,7 +165,7 @@ impl RolloutController {
             true => Ok(()),
             false => Err(Failure::NoRollout),
         };
-        let author = self.author();
+        let author = rollout_author(&self.rollouts);
         self.rollouts
             .store
             .update_rollout(&author, comment, verify, change)

@@ -1,4 +1,4 @@
-//! The leader's loop that assesses watched changes, and reverts those that fail.
+//! The leader's loop that assesses watched changes and last waves, and carries out the [decisions](crate::rollout::watch).
 //!
 //! Everything that the loop needs is in the overrides and the spec's history, so a new leader resumes every watch.
 
@@ -12,11 +12,14 @@ use hafleet_state::{LeaderTask, Outcome, now_ms, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::last_wave::LastWave;
 use super::{poll, schedule_retry};
 use crate::commit::revert::Change;
 use crate::commit::spec_headers;
 use crate::rollout::Rollouts;
-use crate::rollout::assessment::{Criteria, Depth};
+use crate::rollout::assessment::Depth;
+use crate::rollout::excuses::Expected;
+use crate::rollout::watch::{Decision, Phase, WatchState, decide};
 
 pub struct WatchController {
     rollouts: Rollouts,
@@ -24,6 +27,7 @@ pub struct WatchController {
     overrides: watch::Receiver<Option<Arc<Document>>>,
     /// The newest spec revision with which the unreverted changes have been compared.
     compared_with: Option<Revision>,
+    last_wave: Option<LastWave>,
     next_poll: Option<Instant>,
 }
 
@@ -35,6 +39,7 @@ impl WatchController {
             overrides: cluster.document(DocumentKind::Overrides),
             rollouts,
             compared_with: None,
+            last_wave: None,
             next_poll: None,
         }
     }
@@ -47,16 +52,31 @@ impl WatchController {
         let overrides = self.rollouts.fleet.overrides.newest();
         let watches = &overrides.value.watches;
         let mut result = self.clear_overwritten_failures(watches).await;
+        result = result.and(self.poll_last_wave().await);
         if watches.active.is_empty() {
             return result;
         }
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
         let headers = spec_headers(&self.rollouts.fleet)?;
+        let last_wave = self.last_wave.as_ref().map(|wave| wave.revision);
         // Start with the newest change, because it may depend on earlier ones. An error must not delay other watches.
         for (age, watch) in watches.active.iter().rev().enumerate() {
             let is_expired = !watch.provenance.is_active(overrides.clock.now_ms());
             let polled = match headers.iter().find(|header| watch.is_for(header)) {
-                Some(header) => self.poll_watch(watch, header, is_expired, age == 0).await,
+                // In a fleet with one load balancer, the change can be a last wave too, whose end ends the watch.
+                Some(header) if Some(header.id.revision) == last_wave => Ok(()),
+                Some(header) => {
+                    let state = WatchState {
+                        phase: if is_expired {
+                            Phase::Expired
+                        } else {
+                            Phase::Open
+                        },
+                        reverts: watch.reverts,
+                        has_later_watch: age > 0,
+                    };
+                    self.poll_watch(watch, header, state).await
+                }
                 // The write of the change has failed, or this leader has not received the change yet.
                 None if is_expired => {
                     let remove = |watches: &mut Watches| {
@@ -77,53 +97,50 @@ impl WatchController {
         result
     }
 
-    /// Assesses the change with `header`, and records its outcome unless that is still pending.
+    /// Polls the last wave, once the overrides record its promotion and this node has the promoted spec.
+    async fn poll_last_wave(&mut self) -> Result<(), Failure> {
+        let fleet = &self.rollouts.fleet;
+        let recorded = fleet
+            .overrides
+            .unexpired()
+            .rollout
+            .and_then(|stored| stored.promoted());
+        let promoted = fleet
+            .promoted_rollout()
+            .filter(|rollout| rollout.promoted() == recorded);
+        self.last_wave
+            .take_if(|wave| Some(wave.revision) != recorded);
+        let Some((rollout, revision)) = promoted.zip(recorded) else {
+            return Ok(());
+        };
+        self.next_poll = Some(Instant::now() + poll::INTERVAL);
+        let wave = self
+            .last_wave
+            .get_or_insert_with(|| LastWave::new(&fleet.view(), revision));
+        wave.poll(&self.rollouts, &rollout).await
+    }
+
+    /// Assesses the change with `header`, and records its outcome if the watch has ended.
     async fn poll_watch(
         &self,
         watch: &Watch,
         header: &Header,
-        is_expired: bool,
-        is_newest: bool,
+        state: WatchState,
     ) -> Result<(), Failure> {
         let (rollouts, revision, author) = (&self.rollouts, header.id.revision, self.author());
-        // In a fleet with one load balancer, the change can be a last wave too. The end of that wave ends the watch.
-        let last_wave = rollouts.fleet.promoted_rollout();
-        if last_wave.is_some_and(|rollout| rollout.promoted() == Some(revision)) {
-            return Ok(());
-        }
-        let criteria = Criteria {
-            depth: Depth::Traffic,
-            accept: &watch.accept,
-            down_before: &watch.down_before,
+        let expected = Expected {
+            accepted: watch.accept.clone(),
+            down_before: watch.down_before.clone(),
+            repeated_rejections: false,
         };
-        let outcome = match rollouts.assess_change(revision, &criteria) {
-            Ok(outcome) if is_expired && outcome.kind == OutcomeKind::Pending => {
-                let reason = format!(
-                    "--wait expired before the analysis ended: {}",
-                    outcome.reason
-                );
-                ChangeOutcome {
-                    kind: OutcomeKind::Inconclusive,
-                    reason,
-                    ..outcome
-                }
-            }
-            Ok(outcome) if outcome.kind == OutcomeKind::Pending => return Ok(()),
-            // The caller has stopped waiting, and may have accepted the change or moved on. Do not revert it now.
-            Ok(outcome) if is_expired => outcome,
-            // The revert of a later change would bring this change back.
-            Ok(outcome) if outcome.kind == OutcomeKind::Superseded && !is_newest => return Ok(()),
-            Ok(outcome) if outcome.kind == OutcomeKind::Failed && watch.reverts => {
-                rollouts
-                    .writer
-                    .revert(revision, &author, &outcome.reason)
-                    .await?
-            }
-            Ok(outcome) => outcome,
-            Err(failure) if is_expired => {
+        let assessed = match rollouts.assess_change(revision, Depth::Traffic, expected) {
+            Err(failure) if state.phase == Phase::Expired => {
                 ChangeOutcome::new(OutcomeKind::Inconclusive, failure.to_string())
             }
-            Err(failure) => return Err(failure),
+            assessed => assessed?,
+        };
+        let Some(outcome) = act(rollouts, revision, assessed, state, &author).await? else {
+            return Ok(());
         };
         let comment = format!("the watch of spec {revision} has ended");
         let finish = |watches: &mut Watches| watches.finish(header, outcome.clone(), now_ms());
@@ -162,6 +179,21 @@ impl WatchController {
     }
 }
 
+/// Decides the watch of `revision`, and reverts the change if necessary. Returns the outcome if the watch has ended.
+pub(super) async fn act(
+    rollouts: &Rollouts,
+    revision: Revision,
+    assessed: ChangeOutcome,
+    state: WatchState,
+    author: &str,
+) -> Result<Option<ChangeOutcome>, Failure> {
+    Ok(match decide(assessed, state) {
+        Decision::Wait => None,
+        Decision::Revert(reason) => Some(rollouts.writer.revert(revision, author, &reason).await?),
+        Decision::Finish(outcome) => Some(outcome),
+    })
+}
+
 impl LeaderTask for WatchController {
     const NAME: &'static str = "watch";
 
@@ -185,9 +217,13 @@ impl LeaderTask for WatchController {
             self.next_poll = Some(schedule_retry(&mut self.overrides));
         }
         match result {
-            Ok(()) => Outcome::Done,
+            Ok(()) | Err(Failure::NoRollout) => Outcome::Done,
             Err(Failure::NoLeader { .. }) => Outcome::Idle("another node has become the leader"),
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
+    }
+
+    fn step_down(&mut self) {
+        self.last_wave = None;
     }
 }
