@@ -388,6 +388,52 @@ mod long {
 
     #[test]
     #[ignore = "needs root"]
+    fn revert_waits_for_stopped_servers() {
+        let fleet = Fleet::builder().nodes(1).start();
+        let previous_server = fleet.start_servers([8101]);
+        let address = format!("{}, port: 8101}}]", fleet.outside_address());
+        let check = "health_check: {type: tcp}";
+        let half_failing = spec("", check).replace("req.hdr(x-fail) -m found", "rand(2) eq 0");
+        let previous = half_failing.replace("127.0.0.1, port: 8090}], h", &format!("{address}, h"));
+        fleet.apply_and_wait(1, &previous);
+        let _load = start_load(&fleet, &[1]);
+        let changed = half_failing.replace(check, &format!("{check}, balance: leastconn"));
+        let current = || stored(&fleet, &["spec", "get"]);
+
+        // While the previous server runs, the revert is immediate.
+        let failed = fleet.client().apply(&changed, &WATCH);
+        failed.expect_failure(EXIT_FAILED, &["rolled back to", "clients have recovered"]);
+        assert_eq!(current().trim(), previous.trim());
+
+        let failed = std::thread::scope(|scope| {
+            let apply = scope.spawn(|| fleet.client().apply(&changed, &WATCH));
+            wait_until_clients_fail(&fleet, 1);
+            drop(previous_server);
+            apply.join().unwrap()
+        });
+        failed.expect_failure(
+            EXIT_FAILED,
+            &["no previous server of app passes", "has undone the rest"],
+        );
+        repeat_for(Instant::now(), Duration::from_secs(5), || {
+            assert_eq!(current().trim(), half_failing.trim());
+        });
+        wait_until_all_nodes_serve(&fleet);
+
+        let _restarted = fleet.start_servers([8101]);
+        wait_until("the revert completes", FLEET_TIMEOUT, || {
+            let problems = fleet.status_of(1).unwrap().problems;
+            fleet
+                .http_get(1)
+                .is_ok_and(|response| response.body == "s8101")
+                && problems
+                    .iter()
+                    .all(|problem| problem.id != "change-not-reverted")
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
     fn revert_keeps_the_only_server_in_service() {
         let fleet = start_fleet(1, &spec("", ""));
         let _load = start_load(&fleet, &[1]);

@@ -388,7 +388,7 @@ async fn last_wave_continues_after_a_part_change_and_its_revert_keeps_that() {
     let revision = last_wave.promoted().unwrap();
     changes
         .writer
-        .revert(revision, "ada", "a test")
+        .revert(revision, "ada", "a test", &[])
         .await
         .unwrap();
     assert!(!admin_text(&changes).await.contains("maxconn"));
@@ -419,7 +419,7 @@ async fn revert_is_rejected_if_a_later_change_builds_on_the_failed_one() {
     let revert = async |failed| {
         changes
             .writer
-            .revert(failed, "ada", "a test")
+            .revert(failed, "ada", "a test", &[])
             .await
             .unwrap()
     };

@@ -240,7 +240,7 @@ async fn revert_also_undoes_the_change_in_the_candidate() {
     let revision = changes.fleet.specs.document().unwrap().revision();
     changes
         .writer
-        .revert(revision, "ada", "a test")
+        .revert(revision, "ada", "a test", &[])
         .await
         .unwrap();
     assert_eq!(current_spec(&changes), BASE);

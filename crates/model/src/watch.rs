@@ -72,6 +72,9 @@ pub struct ChangeOutcome {
     /// The reason why a failed change could not be reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert_error: Option<String>,
+    /// The backends that keep the failed change's servers until a restored server passes its check.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaited_backends: Vec<String>,
     /// The live nodes whose traffic analysis has stalled. An inconclusive outcome then says nothing about their clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_nodes: Vec<NodeId>,
@@ -84,6 +87,7 @@ impl ChangeOutcome {
             reason: reason.into(),
             reverted_by: None,
             revert_error: None,
+            awaited_backends: Vec::new(),
             stalled_nodes: Vec::new(),
         }
     }
@@ -115,6 +119,17 @@ pub struct ChangeRecord {
     /// When the outcome was decided, in Unix milliseconds by the leader's clock.
     pub at_ms: i64,
     pub outcome: ChangeOutcome,
+}
+
+impl ChangeRecord {
+    /// How long the leader tries to complete a revert. Later, another service may have a restored server's address.
+    pub const AWAIT_MINUTES: i64 = 10;
+
+    /// Returns whether the leader still completes the revert once a restored server passes its check.
+    pub fn awaits_servers(&self, now_ms: i64) -> bool {
+        let is_recent = now_ms.saturating_sub(self.at_ms) < Self::AWAIT_MINUTES * 60_000;
+        is_recent && !self.outcome.awaited_backends.is_empty()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,5 +182,21 @@ impl Watches {
     pub fn unreverted(&self) -> impl Iterator<Item = &ChangeRecord> {
         let records = self.records.iter();
         records.filter(|record| record.outcome.revert_error.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revert_awaits_servers_for_ten_minutes() {
+        // Release 0.5.0 stores this record for an unsafe revert.
+        let stored = r#"{"revision":"1.2","author":"ada","at_ms":0,"outcome":{"kind":"failed","reason":"5xx","revert_error":"unsafe"}}"#;
+        let mut record: ChangeRecord = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), stored);
+        assert!(!record.awaits_servers(0));
+        record.outcome.awaited_backends.push("app".to_owned());
+        assert!(record.awaits_servers(599_999) && !record.awaits_servers(600_000));
     }
 }

@@ -11,7 +11,7 @@ use hafleet_kit::{abridged, block_in_place};
 use hafleet_model::feed::{RevertLabel, RevisionLabel};
 use hafleet_model::overrides::{AdminState, ServerPath};
 use hafleet_model::spec::{Backend, LoadedSpec, Server};
-use hafleet_model::watch::{ChangeOutcome, OutcomeKind};
+use hafleet_model::watch::{ChangeOutcome, ChangeRecord, OutcomeKind};
 use hafleet_model::{Attachments, Document, Revision};
 use hafleet_state::{Fleet, SpecCache, StoredPart, join_parts, split_parts};
 
@@ -179,8 +179,31 @@ pub(crate) fn overwritten_outcome(
     Ok(revert.unwrap_or_else(superseded))
 }
 
+/// Returns the outcome of a revert that has kept the servers of the `stopped` backends. The revision `reverted_by` has
+/// undone the rest of the change, if there was any.
+fn awaiting_outcome(
+    reason: String,
+    stopped: &[String],
+    reverted_by: Option<Revision>,
+) -> ChangeOutcome {
+    let rest = reverted_by.map(|revision| format!("; revision {revision} has undone the rest"));
+    let error = format!(
+        "no previous server of {} passes a check, so the new servers stay unless one passes within {} minutes{}",
+        stopped.join(", "),
+        ChangeRecord::AWAIT_MINUTES,
+        rest.unwrap_or_default()
+    );
+    ChangeOutcome {
+        reverted_by,
+        revert_error: Some(error),
+        awaited_backends: stopped.to_vec(),
+        ..ChangeOutcome::new(OutcomeKind::Failed, reason)
+    }
+}
+
 impl SpecWriter {
     /// Reverts `revision`, which has failed for `reason`. The outcome is `Reverted`, `Superseded` or `Failed`.
+    /// The `stopped` backends keep their servers, and the outcome is then `Failed` even if the rest was undone.
     ///
     /// # Errors
     /// Fails only if a retry may succeed, for example after a conflict or without a quorum.
@@ -189,9 +212,10 @@ impl SpecWriter {
         revision: Revision,
         author: &str,
         reason: &str,
+        stopped: &[String],
     ) -> Result<ChangeOutcome, Failure> {
         tracing::warn!(reason, %revision, "reverting a change");
-        let error = match self.try_revert(revision, author, reason).await {
+        let error = match self.try_revert(revision, author, reason, stopped).await {
             // Name only the location, because viewers see this text, and HAProxy's errors can quote any file.
             Err(Failure::InvalidSpec(errors)) => {
                 tracing::error!(%revision, %errors, "the reverted spec would be invalid");
@@ -219,6 +243,7 @@ impl SpecWriter {
         revision: Revision,
         author: &str,
         reason: &str,
+        stopped: &[String],
     ) -> Result<ChangeOutcome, Failure> {
         let fleet = &self.fleet;
         let _parts_guard = self.lock_parts().await;
@@ -237,14 +262,18 @@ impl SpecWriter {
             return overwritten_outcome(fleet, revision);
         }
         let mut reason = reason.to_owned();
-        change.kept_servers = self.stranded_backends(&change.before, &current, &reverted.text)?;
+        let stranded = self.stranded_backends(&change.before, &current, &reverted.text)?;
+        change.kept_servers = [stranded.as_slice(), stopped].concat();
         if !change.kept_servers.is_empty() {
-            let names = change.kept_servers.join(", ");
             reverted = undo(&change)?;
-            if reverted.text == current.body() {
-                let problem = format!("the result would leave {names} without a server in service");
-                return Err(Failure::invalid("servers", problem));
-            }
+        }
+        let (is_unchanged, names) = (reverted.text == current.body(), stranded.join(", "));
+        if is_unchanged && !stopped.is_empty() {
+            return Ok(awaiting_outcome(reason, stopped, None));
+        } else if is_unchanged {
+            let problem = format!("the result would leave {names} without a server in service");
+            return Err(Failure::invalid("servers", problem));
+        } else if !stranded.is_empty() {
             reason +=
                 &format!("; the new servers of {names} stay, because no others are in service");
         }
@@ -275,7 +304,11 @@ impl SpecWriter {
             let exposures = abridged(&written.exposures, MAX_LISTED_EXPOSURES);
             reason += &format!("; the rollback exposes {exposures}");
         }
-        Ok(ChangeOutcome::reverted(reason, written.header.id.revision))
+        let reverted_by = written.header.id.revision;
+        Ok(match stopped.is_empty() {
+            true => ChangeOutcome::reverted(reason, reverted_by),
+            false => awaiting_outcome(reason, stopped, Some(reverted_by)),
+        })
     }
 
     /// Returns the backends that would lose their last server in service, because the servers from `before` the change

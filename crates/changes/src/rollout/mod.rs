@@ -7,6 +7,7 @@ pub mod controller;
 pub(crate) mod excuses;
 mod history;
 pub(crate) mod outcomes;
+mod server_checks;
 pub(crate) mod start;
 pub(crate) mod status;
 mod watch;

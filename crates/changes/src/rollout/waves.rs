@@ -317,7 +317,10 @@ impl Rollouts {
             expect_digest(&rollout, expected_digest)?;
             audit.set_subject("the last wave");
             let revision = rollout.promoted().ok_or(Failure::NoRollout)?;
-            let outcome = self.writer.revert(revision, author.name, &reason).await?;
+            let outcome = self
+                .writer
+                .revert(revision, author.name, &reason, &[])
+                .await?;
             if let Some(error) = outcome.revert_error {
                 let problem = format!(
                     "cannot roll back {revision}, because {error}; apply a corrected spec instead"

@@ -656,7 +656,7 @@ fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_to
             end_line(check.headers.iter().fold(line, |line, (name, value)| {
                 line.literal("hdr").word(name).format_word(value)
             }));
-            let status = check.expect_status.as_deref().unwrap_or("200-399");
+            let status = check.expected_statuses();
             let path = format!("{path}.expect_status");
             end_line(lines.line(&path, "http-check expect status").word(status));
         }

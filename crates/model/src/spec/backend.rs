@@ -309,6 +309,11 @@ impl HealthCheck {
     /// The longest `host` of a `grpc` check. HPACK encodes lengths up to this value in one byte.
     pub const MAX_GRPC_HOST_LEN: usize = 126;
 
+    /// Returns `expect_status` or its default.
+    pub fn expected_statuses(&self) -> &str {
+        self.expect_status.as_deref().unwrap_or("200-399")
+    }
+
     fn default_interval() -> TimeSpan {
         TimeSpan::from_secs(2)
     }

@@ -3,10 +3,11 @@
 //! Everything that the loop needs is in the overrides and the spec's history, so a new leader resumes every watch.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_cluster::View;
-use hafleet_model::watch::{ChangeOutcome, OutcomeKind, Watch, Watches};
+use hafleet_model::watch::{ChangeOutcome, ChangeRecord, OutcomeKind, Watch, Watches};
 use hafleet_model::{Document, DocumentKind, Header, Revision, Term, with_causes};
 use hafleet_state::{LeaderTask, Outcome, now_ms, wait_until};
 use tokio::sync::watch;
@@ -19,7 +20,11 @@ use crate::commit::spec_headers;
 use crate::rollout::Rollouts;
 use crate::rollout::assessment::Depth;
 use crate::rollout::excuses::Expected;
+use crate::rollout::server_checks::{ServerSwap, stopped_backends};
 use crate::rollout::watch::{Decision, Phase, WatchState, decide};
+
+/// The interval at which the servers that a revert awaits are checked.
+const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 pub struct WatchController {
     rollouts: Rollouts,
@@ -53,6 +58,13 @@ impl WatchController {
         let watches = &overrides.value.watches;
         let mut result = self.clear_overwritten_failures(watches).await;
         result = result.and(self.poll_last_wave().await);
+        for record in &watches.records {
+            if record.awaits_servers(now_ms()) {
+                result = result.and(self.complete_revert(record).await);
+                self.next_poll
+                    .get_or_insert(Instant::now() + SERVER_CHECK_INTERVAL);
+            }
+        }
         if watches.active.is_empty() {
             return result;
         }
@@ -150,6 +162,37 @@ impl WatchController {
             .await
     }
 
+    /// Reverts the servers of each backend that `record` awaits, once one of its restored servers passes a check.
+    async fn complete_revert(&self, record: &ChangeRecord) -> Result<(), Failure> {
+        let (rollouts, author) = (&self.rollouts, self.author());
+        let (revision, awaited) = (record.revision, &record.outcome.awaited_backends);
+        let mut stopped = awaited.clone();
+        for swap in ServerSwap::of_revert(&rollouts.fleet, revision) {
+            let is_awaited = awaited.iter().any(|backend| backend == swap.backend());
+            if is_awaited && swap.has_restored_server().await {
+                stopped.retain(|backend| backend != swap.backend());
+            }
+        }
+        if stopped == *awaited {
+            return Ok(());
+        }
+        let outcome = rollouts
+            .writer
+            .revert(revision, &author, &record.outcome.reason, &stopped)
+            .await?;
+        let update = |watches: &mut Watches| {
+            let mut records = watches.records.iter_mut();
+            if let Some(record) = records.find(|record| record.revision == revision) {
+                record.outcome = outcome.clone();
+            }
+        };
+        let comment = format!("a server from before spec {revision} passes its check");
+        rollouts
+            .store
+            .update_watches(&author, &comment, update)
+            .await
+    }
+
     /// Removes the record of each unreverted change that a later revision has overwritten, which clears its problem.
     async fn clear_overwritten_failures(&mut self, watches: &Watches) -> Result<(), Failure> {
         let fleet = &self.rollouts.fleet;
@@ -189,7 +232,15 @@ pub(super) async fn act(
 ) -> Result<Option<ChangeOutcome>, Failure> {
     Ok(match decide(assessed, state) {
         Decision::Wait => None,
-        Decision::Revert(reason) => Some(rollouts.writer.revert(revision, author, &reason).await?),
+        Decision::Revert(reason) => {
+            let stopped = stopped_backends(ServerSwap::of_revert(&rollouts.fleet, revision)).await;
+            Some(
+                rollouts
+                    .writer
+                    .revert(revision, author, &reason, &stopped)
+                    .await?,
+            )
+        }
         Decision::Finish(outcome) => Some(outcome),
     })
 }
