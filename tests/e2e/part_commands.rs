@@ -182,6 +182,42 @@ fn failed_part_does_not_roll_back_a_concurrent_spec_change() {
 #[test]
 #[ignore = "needs root"]
 #[expect(clippy::disallowed_methods, reason = "paces the clients' requests")]
+fn traffic_analysis_restores_a_removed_route_unless_accepted() {
+    let (fleet, cart, _) = start_fleet();
+    let spec = fleet.spec_with_teams("first", &["shop", "blog"]);
+    fleet.apply_and_wait(
+        1,
+        &spec.replace("default_backend: app", "default_response: {status: 404}"),
+    );
+    let _server = fleet.start_servers([8101]);
+    let shop = fleet.member_of("shop");
+    let remove = [&["part", "remove", "shop/cart"][..], &ROLLBACK_ON_FAILURE].concat();
+    let is_done = AtomicBool::new(false);
+    let [added, removed, accepted] = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::SeqCst) {
+                let _ = cart.get(&fleet, 1);
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+        // The analysis of the first command lasts long enough to record a baseline.
+        let outputs = [
+            shop.apply(&cart.part(&fleet, 8101), &ROLLBACK_ON_FAILURE),
+            shop.run(&remove),
+            shop.run(&[&remove[..], &["--accept", "shop.cart"]].concat()),
+        ];
+        is_done.store(true, Ordering::SeqCst);
+        outputs
+    });
+    added.expect_code(0);
+    removed.expect_failure(EXIT_FAILED, &["match no route", "clients have recovered"]);
+    accepted.expect_code(0);
+    assert!(cart.get(&fleet, 1).is_err());
+}
+
+#[test]
+#[ignore = "needs root"]
+#[expect(clippy::disallowed_methods, reason = "paces the clients' requests")]
 fn traffic_analysis_judges_a_part_by_its_own_backends() {
     let (fleet, cart, posts) = start_fleet();
     let _server = fleet.start_servers([8101]);
