@@ -70,6 +70,51 @@ fn rollout_continues_and_completes() {
 
 #[test]
 #[ignore = "needs root"]
+fn last_wave_is_still_watched_after_an_upgrade_or_a_downgrade() {
+    let Some(previous) = previous_hafleet() else {
+        return;
+    };
+    let fleet = Fleet::builder().nodes(2).previous_version().start();
+    let spec = |fields: &str| {
+        let server = format!(
+            "{{name: s1, address: {}, port: 8101}}",
+            fleet.outside_address()
+        );
+        fleet.spec("first")
+            + &format!(
+                "  - {{name: extra, servers: [{server}], {fields}}}\nrollout: {{settle: 5m}}\n"
+            )
+    };
+    apply(&previous, &fleet, &spec(""));
+    for (binary, interval) in [(hafleet_binary(), "200ms"), (previous, "300ms")] {
+        let server = fleet.start_servers([8101]);
+        // An outage from before a rollout would not fail it.
+        wait_until("no backend is down", FLEET_TIMEOUT, || {
+            let problems = fleet.status_of(1).map(|status| status.problems);
+            problems.is_ok_and(|problems| problems.iter().all(|problem| problem.subject != "extra"))
+        });
+        let checked = spec(&format!(
+            "health_check: {{type: tcp, interval: {interval}}}"
+        ));
+        fleet.client().apply(&checked, &[]).expect_code(0);
+        fleet
+            .client()
+            .run(&["rollout", "promote", "--all"])
+            .expect_code(0);
+        switch_agents(&fleet, &binary, || {
+            assert!(get_rollout(&fleet).rollout.is_some())
+        });
+
+        drop(server);
+        wait_until("the last wave ends", FLEET_TIMEOUT, || {
+            get_rollout(&fleet).rollout.is_none()
+        });
+        assert_eq!(fleet.client().run(&["spec", "get"]).stdout, spec(""));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn pending_acme_order_completes_and_nothing_is_reissued() {
     let Some(previous) = previous_hafleet() else {
         return;
