@@ -102,7 +102,7 @@ fn last_wave_is_still_watched_after_an_upgrade_or_a_downgrade() {
             .run(&["rollout", "promote", "--all"])
             .expect_code(0);
         switch_agents(&fleet, &binary, || {
-            assert!(get_rollout(&fleet).rollout.is_some())
+            assert!(get_rollout(&fleet).rollout.is_some());
         });
 
         drop(server);
