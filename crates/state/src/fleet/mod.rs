@@ -1,6 +1,7 @@
 //! The fleet as this node sees it: its documents and members.
 
 mod capabilities;
+pub mod freshness;
 mod members;
 mod serving;
 mod superseded;

@@ -10,7 +10,7 @@ use hafleet_model::report::NodeReport;
 use hafleet_model::{Digest, DocumentKind, Revision};
 
 use super::Fleet;
-use crate::freshness::{Newest, is_stuck};
+use super::freshness::{Newest, is_stuck};
 
 /// A superseded spec that a node still runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

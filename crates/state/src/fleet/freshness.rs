@@ -17,7 +17,7 @@ use hafleet_model::DocumentKind::{self, Endpoints, Overrides, Spec};
 use hafleet_model::RevisionId;
 use hafleet_model::report::{ApplyState, NodeCondition, NodeReport};
 
-use crate::fleet::Fleet;
+use super::Fleet;
 
 /// How long a starting agent leaves a running HAProxy alone while it knows no leader.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
