@@ -183,7 +183,7 @@ pub(crate) fn view_of(
 ) -> Option<Arc<View>> {
     let member = |(node, head): (usize, Option<RevisionId>)| {
         let generation = 1;
-        let report = blank_report(id(node)?, generation, address(node));
+        let mut report = blank_report(id(node)?, generation, address(node));
         report.stored_revisions = BTreeMap::from_iter(head.map(|revision_id| (KIND, revision_id)));
         Some(Member {
             report: report.into(),
