@@ -1,6 +1,7 @@
 //! Decides a watch. The last wave of a rollout is a watch too. The first rule that applies decides:
 //!
-//! 1. A failed change is reverted, unless its watch only reports failures or has expired.
+//! 1. A change *fails* if a node rejects it, a backend goes down or traffic regresses. It is then reverted, unless its
+//!    watch only reports failures or has expired.
 //! 2. A change without a verdict waits, and is inconclusive once its watch is overdue or has expired.
 //! 3. A superseded change waits until then too while a later change is watched, whose revert would restore it.
 //! 4. A passed or inconclusive last wave waits until `settle` has elapsed, unless its rollout had no canary.

@@ -5,7 +5,8 @@
 //! 2. The leader's tasks also wait for a newer spec of any other fleet, or of a fleet whose ID this node lacks.
 //! 3. A node [is catching up](is_catching_up) while it applies a spec, or runs an older spec or older endpoints than the
 //!    newest. A node that has applied nothing is not known to be behind.
-//! 4. This node [is up to date](Fleet::is_up_to_date) if its store is current, and it runs what it stores or has given up.
+//! 4. This node [is up to date](Fleet::is_up_to_date) if its store is current, and it runs what it stores, has failed to
+//!    apply it, or runs a local configuration.
 //! 5. A node [is stuck](is_stuck) if it has rejected a spec, or cannot write its disk and runs an older spec.
 //!
 //! The constants below limit how long a node that is behind waits, or is tolerated.
