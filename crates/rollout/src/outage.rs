@@ -34,15 +34,6 @@ pub struct OutageCheck {
 }
 
 impl OutageCheck {
-    /// Returns the check for a change that can affect `backends` in unknown ways. `None` stands for all backends.
-    pub fn of_backends(backends: Option<BTreeSet<String>>) -> Self {
-        Self {
-            watch_time: DEFAULT_WATCH_TIME,
-            changed: backends,
-            ..Self::default()
-        }
-    }
-
     /// Returns the check for the change from `before` to `after`. With `watch_added`, added backends with static
     /// servers count too. That suits a team's part, whose routes already send clients to them.
     pub fn between(before: &Spec, after: &Spec, watch_added: bool) -> Self {
