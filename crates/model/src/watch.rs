@@ -178,6 +178,14 @@ impl Watches {
         Some(&records.find(|record| record.revision == revision)?.outcome)
     }
 
+    /// Returns whether `revision` is a failed change whose previous servers have stopped, or its partial revert.
+    pub fn is_revert_held(&self, revision: Revision) -> bool {
+        self.records.iter().any(|record| {
+            !record.outcome.awaited_backends.is_empty()
+                && (record.revision == revision || record.outcome.reverted_by == Some(revision))
+        })
+    }
+
     /// Returns the failed changes that could not be reverted.
     pub fn unreverted(&self) -> impl Iterator<Item = &ChangeRecord> {
         let records = self.records.iter();

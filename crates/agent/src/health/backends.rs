@@ -304,7 +304,11 @@ impl BackendFailures<'_> {
             return None;
         }
         let part = part.as_ref().map(PartId::as_str);
-        let rollback = header.parent.map(|parent| {
+        let is_held = snapshot
+            .overrides
+            .watches
+            .is_revert_held(header.id.revision);
+        let rollback = header.parent.filter(|_| !is_held).map(|parent| {
             rollback_command(parent.revision, part)
                 + header.feed_file().map_or("", |_| " --include-feeds")
         });

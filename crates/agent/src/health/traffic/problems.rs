@@ -267,14 +267,17 @@ fn incident_problem(
 }
 
 /// Suggests a rollback if `change` is the newest revision. For an older revision, suggests only viewing its diff,
-/// because a rollback would also undo the later revisions.
+/// because a rollback would also undo the later revisions. The same applies if the previous servers have stopped.
 fn remedy_for_change(
     snapshot: &HealthSnapshot<'_>,
     change: Revision,
     proxy: &str,
     since_ms: i64,
 ) -> String {
-    let newest = snapshot.spec.filter(|spec| spec.id.revision == change);
+    let is_held = snapshot.overrides.watches.is_revert_held(change);
+    let newest = snapshot
+        .spec
+        .filter(|spec| spec.id.revision == change && !is_held);
     let Some((spec, parent)) = newest.and_then(|spec| Some((spec, spec.parent?))) else {
         return format!("hafleet spec diff {change}");
     };
