@@ -434,6 +434,59 @@ mod long {
 
     #[test]
     #[ignore = "needs root"]
+    fn revert_waits_only_for_the_stopped_backend_of_a_switched_route() {
+        let fleet = Fleet::builder().nodes(1).start();
+        let half_failing = spec("", "").replace("req.hdr(x-fail) -m found", "rand(2) eq 0");
+        let backend = |name: &str, port: u16| {
+            let server = format!("{}:{port}", fleet.outside_address());
+            format!("  - {{name: {name}, health_check: {{type: tcp}}, servers: ['{server}']}}\n")
+        };
+        let routes = "routes: [{host: old.test, backend: retired}], default_backend: blue";
+        let previous = half_failing.replace("default_backend: app", routes)
+            + &backend("blue", 8101)
+            + &backend("retired", 8102);
+        let [blue, retired] = [8101, 8102].map(|port| fleet.start_servers([port]));
+        fleet.apply_and_wait(1, &previous);
+        let _load = start_load(&fleet, &[1]);
+        let apply_and_stop = |servers| {
+            std::thread::scope(|scope| {
+                let apply = scope.spawn(|| fleet.client().apply(&half_failing, &WATCH));
+                wait_until_clients_fail(&fleet, 1);
+                drop(servers);
+                apply.join().unwrap()
+            })
+        };
+
+        // The change has removed the route of `retired`, so its servers do not matter.
+        apply_and_stop(retired).expect_failure(EXIT_FAILED, &["rolled back to"]);
+        wait_until_all_nodes_serve(&fleet);
+
+        apply_and_stop(blue).expect_failure(EXIT_FAILED, &["no previous server of blue passes"]);
+        let problems = wait_for("status reports the errors", FLEET_TIMEOUT, || {
+            let problems = fleet.status_of(1).unwrap().problems;
+            match problems
+                .iter()
+                .any(|problem| problem.id == "backend-errors")
+            {
+                true => Ok(problems),
+                false => Err(format!("{problems:?}")),
+            }
+        });
+        let mut remedies = problems.iter().map(|problem| &problem.next_step);
+        assert!(
+            !remedies.any(|remedy| remedy.contains("rollback")),
+            "{problems:?}"
+        );
+        assert_eq!(stored(&fleet, &["spec", "get"]).trim(), half_failing.trim());
+
+        let _restarted = fleet.start_servers([8101]);
+        wait_until("the revert completes", FLEET_TIMEOUT, || {
+            (fleet.http_get(1)).is_ok_and(|response| response.body == "s8101")
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
     fn revert_keeps_the_only_server_in_service() {
         let fleet = start_fleet(1, &spec("", ""));
         let _load = start_load(&fleet, &[1]);

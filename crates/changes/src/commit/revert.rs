@@ -10,9 +10,9 @@ use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{abridged, block_in_place};
 use hafleet_model::feed::{RevertLabel, RevisionLabel};
 use hafleet_model::overrides::{AdminState, ServerPath};
-use hafleet_model::spec::{Backend, LoadedSpec, Server};
+use hafleet_model::spec::{Backend, LoadedSpec, Server, switched_backends};
 use hafleet_model::watch::{ChangeOutcome, ChangeRecord, OutcomeKind};
-use hafleet_model::{Attachments, Document, Revision};
+use hafleet_model::{Attachments, Document, Revision, Spec};
 use hafleet_state::{Fleet, SpecCache, StoredPart, join_parts, split_parts};
 
 use super::admission::{exposed_route, newly_admitted};
@@ -202,8 +202,21 @@ fn awaiting_outcome(
 }
 
 impl SpecWriter {
+    /// Returns the current spec, and the spec that a complete revert of `revision` would produce.
+    pub(crate) fn preview_revert(&self, revision: Revision) -> Option<[Arc<LoadedSpec>; 2]> {
+        let (fleet, files) = (&self.fleet, &self.validator.files);
+        let (change, current) = (
+            Change::load(fleet, revision).ok()?,
+            fleet.revision(None).ok()?,
+        );
+        let reverted = change.undo(files, current.body(), "", current.revision());
+        let reverted = fleet.specs.read_text(&reverted.ok()?.text).ok()?;
+        Some([fleet.specs.read(&current).ok()?, reverted])
+    }
+
     /// Reverts `revision`, which has failed for `reason`. The outcome is `Reverted`, `Superseded` or `Failed`.
-    /// The `stopped` backends keep their servers, and the outcome is then `Failed` even if the rest was undone.
+    /// The `stopped` backends keep their servers, and the outcome is then `Failed` even if the rest was undone. Nothing
+    /// is undone if a route would return to one of them.
     ///
     /// # Errors
     /// Fails only if a retry may succeed, for example after a conflict or without a quorum.
@@ -262,7 +275,20 @@ impl SpecWriter {
             return overwritten_outcome(fleet, revision);
         }
         let mut reason = reason.to_owned();
-        let stranded = self.stranded_backends(&change.before, &current, &reverted.text)?;
+        let specs = &fleet.specs;
+        let before = specs.read(&change.before).map_err(Failure::InvalidSpec)?;
+        let now = specs.read(&current).map_err(Failure::InvalidSpec)?;
+        let undone = specs
+            .read_text(&reverted.text)
+            .map_err(Failure::InvalidSpec)?;
+        let is_stopped = |(_, to): &(&str, &str)| stopped.iter().any(|name| name == to);
+        if switched_backends(&now.spec, &undone.spec)
+            .iter()
+            .any(is_stopped)
+        {
+            return Ok(awaiting_outcome(reason, stopped, None));
+        }
+        let stranded = self.stranded_backends(&before.spec, &now.spec, &undone.spec);
         change.kept_servers = [stranded.as_slice(), stopped].concat();
         if !change.kept_servers.is_empty() {
             reverted = undo(&change)?;
@@ -282,7 +308,7 @@ impl SpecWriter {
         let origin = if reverted.text == change.before.body() {
             SpecOrigin::Stored
         } else {
-            self.check_admission(&change.before, &current, &reverted.text)?;
+            self.check_admission(&before.spec, &now.spec, &reverted.text)?;
             let (skip_team_tests, skip_tests) = (true, false);
             match change.after.header().part() {
                 Some(_) => SpecOrigin::Part { skip_team_tests },
@@ -313,16 +339,7 @@ impl SpecWriter {
 
     /// Returns the backends that would lose their last server in service, because the servers from `before` the change
     /// have been drained or removed since.
-    fn stranded_backends(
-        &self,
-        before: &Document,
-        current: &Document,
-        reverted: &str,
-    ) -> Result<Vec<String>, Failure> {
-        let specs = &self.fleet.specs;
-        let before = specs.read(before).map_err(Failure::InvalidSpec)?;
-        let current = specs.read(current).map_err(Failure::InvalidSpec)?;
-        let reverted = specs.read_text(reverted).map_err(Failure::InvalidSpec)?;
+    fn stranded_backends(&self, before: &Spec, current: &Spec, reverted: &Spec) -> Vec<String> {
         let overrides = self.fleet.overrides.newest().value;
         let can_serve = |backend: &Backend| {
             let is_in_service = |server: &Arc<Server>| {
@@ -341,9 +358,9 @@ impl SpecWriter {
             };
             !backend.sources.is_empty() || backend.servers.iter().any(is_in_service)
         };
-        let stranded = reverted.spec.backends.iter().filter(|backend| {
+        let stranded = reverted.backends.iter().filter(|backend| {
             let is_same = |other: &&Backend| other.name == backend.name;
-            let (before, current) = (before.spec.backends.iter(), current.spec.backends.iter());
+            let (before, current) = (before.backends.iter(), current.backends.iter());
             !can_serve(backend)
                 && current
                     .filter(is_same)
@@ -352,20 +369,17 @@ impl SpecWriter {
                     .filter(is_same)
                     .any(|before| !before.servers.is_empty())
         });
-        Ok(stranded.map(|backend| backend.name.clone()).collect())
+        stranded.map(|backend| backend.name.clone()).collect()
     }
 
     fn check_admission(
         &self,
-        before: &Document,
-        current: &Document,
+        before: &Spec,
+        current: &Spec,
         reverted: &str,
     ) -> Result<(), Failure> {
-        let specs = &self.fleet.specs;
-        let before = specs.read(before).map_err(Failure::InvalidSpec)?;
-        let current = specs.read(current).map_err(Failure::InvalidSpec)?;
-        let reverted = specs.read_text(reverted).map_err(Failure::InvalidSpec)?;
-        let (before, current, reverted) = (&before.spec, &current.spec, &reverted.spec);
+        let reverted = self.fleet.specs.read_text(reverted);
+        let reverted = &reverted.map_err(Failure::InvalidSpec)?.spec;
         let problem = if let Some(client) =
             block_in_place(|| newly_admitted(before, current, reverted))
         {

@@ -8,7 +8,7 @@
 //! 5. Otherwise the watch ends with the change's [assessment](super::assessment), which omits [excused](super::excuses) failures.
 //!
 //! A watch *expires* with its command's `--wait`. A last wave is *overdue* 35 s after `settle`, and also fails if an
-//! HAProxy stops. A revert keeps the change's servers until [a restored server passes a check](super::server_checks).
+//! HAProxy stops. A revert leaves requests with the change's servers until [a restored one passes a check](super::server_checks).
 
 use std::time::Duration;
 

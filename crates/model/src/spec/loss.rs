@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use hafleet_haproxy_text::raw_binds;
 
-use super::{Backend, Server, Spec};
+use super::{Backend, Conditions, Server, Spec};
 use crate::overrides::ServerPath;
 
 /// Describes the ports, backends and DNS names that `before` serves and `after` does not.
@@ -121,6 +121,37 @@ fn active_addresses(backend: &Backend) -> HashSet<(&str, u16)> {
 
 fn server_address(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
+}
+
+/// Returns the pairs of backends `(from, to)` for which a route selects `from` in `before`, and newly selects `to` in
+/// `after`. A route is identified by its frontend and its conditions, and a default backend counts as a route.
+pub fn switched_backends<'a>(before: &'a Spec, after: &'a Spec) -> BTreeSet<(&'a str, &'a str)> {
+    let (old_routes, mut switches) = (backends_by_route(before), BTreeSet::new());
+    for (route, new) in backends_by_route(after) {
+        if let Some(old) = old_routes.get(&route) {
+            for to in new.difference(old) {
+                switches.extend(old.iter().map(|from| (*from, *to)));
+            }
+        }
+    }
+    switches
+}
+
+fn backends_by_route(spec: &Spec) -> HashMap<(&str, Conditions<'_>), BTreeSet<&str>> {
+    let mut backends: HashMap<_, BTreeSet<_>> = HashMap::new();
+    for frontend in &spec.frontends {
+        let name = frontend.name.as_str();
+        for route in &frontend.routes {
+            let active = (route.backends()).filter(|backend| route.split.get(*backend) != Some(&0));
+            backends
+                .entry((name, route.conditions()))
+                .or_default()
+                .extend(active);
+        }
+        let default = backends.entry((name, Conditions::default())).or_default();
+        default.extend(frontend.default_backend.as_deref());
+    }
+    backends
 }
 
 /// Returns the servers that `after` removes without replacement. If a backend gains a new active address, all its

@@ -94,7 +94,7 @@ pub use incremental::{item_line_range, load_incremental, server_line_range};
 pub use kubernetes::{KubernetesAddress, KubernetesSource, ServicePort, Via, is_kubernetes_name};
 pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, parse_yaml};
 pub use load_balancer::LoadBalancer;
-pub use loss::{removed_servers, service_losses};
+pub use loss::{removed_servers, service_losses, switched_backends};
 pub use message_size::Growth;
 pub use network::Network;
 pub use network_list::{NetworkList, parse_networks};

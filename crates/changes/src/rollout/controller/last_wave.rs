@@ -70,9 +70,16 @@ impl LastWave {
             reverts: true,
             has_later_watch: false,
         };
-        let author = rollout_author(rollouts);
-        if let Some(outcome) =
-            watches::act(rollouts, self.revision, assessed, state, &author).await?
+        let (author, down_before) = (rollout_author(rollouts), plan.down_before());
+        if let Some(outcome) = watches::act(
+            rollouts,
+            self.revision,
+            assessed,
+            state,
+            &down_before,
+            &author,
+        )
+        .await?
         {
             let ending = outcome.into();
             rollouts

@@ -2,6 +2,7 @@
 //!
 //! Everything that the loop needs is in the overrides and the spec's history, so a new leader resumes every watch.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +152,16 @@ impl WatchController {
             }
             assessed => assessed?,
         };
-        let Some(outcome) = act(rollouts, revision, assessed, state, &author).await? else {
+        let Some(outcome) = act(
+            rollouts,
+            revision,
+            assessed,
+            state,
+            &watch.down_before,
+            &author,
+        )
+        .await?
+        else {
             return Ok(());
         };
         let comment = format!("the watch of spec {revision} has ended");
@@ -167,7 +177,7 @@ impl WatchController {
         let (rollouts, author) = (&self.rollouts, self.author());
         let (revision, awaited) = (record.revision, &record.outcome.awaited_backends);
         let mut stopped = awaited.clone();
-        for swap in ServerSwap::of_revert(&rollouts.fleet, revision) {
+        for swap in ServerSwap::of_revert(&rollouts.writer, revision, &BTreeSet::new()) {
             let is_awaited = awaited.iter().any(|backend| backend == swap.backend());
             if is_awaited && swap.has_restored_server().await {
                 stopped.retain(|backend| backend != swap.backend());
@@ -228,12 +238,14 @@ pub(super) async fn act(
     revision: Revision,
     assessed: ChangeOutcome,
     state: WatchState,
+    down_before: &BTreeSet<String>,
     author: &str,
 ) -> Result<Option<ChangeOutcome>, Failure> {
     Ok(match decide(assessed, state) {
         Decision::Wait => None,
         Decision::Revert(reason) => {
-            let stopped = stopped_backends(ServerSwap::of_revert(&rollouts.fleet, revision)).await;
+            let swaps = ServerSwap::of_revert(&rollouts.writer, revision, down_before);
+            let stopped = stopped_backends(swaps).await;
             Some(
                 rollouts
                     .writer
