@@ -211,7 +211,8 @@ fn traffic_analysis_restores_a_removed_route_unless_accepted() {
     });
     added.expect_code(0);
     removed.expect_failure(EXIT_FAILED, &["match no route", "clients have recovered"]);
-    accepted.expect_code(0);
+    let accepted = accepted.expect_code(0).to_string();
+    assert!(!accepted.contains("match no route"), "{accepted}");
     assert!(cart.get(&fleet, 1).is_err());
 }
 

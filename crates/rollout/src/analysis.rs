@@ -23,7 +23,7 @@ use crate::scope::Scope;
 /// The number of successful requests that each changed proxy must serve before the change can pass.
 const REQUIRED_SUCCESSES: u64 = 100;
 /// A reference with fewer requests than this is too small to be representative.
-const MIN_REFERENCE_REQUESTS: u64 = 10;
+pub(crate) const MIN_REFERENCE_REQUESTS: u64 = 10;
 /// A score of at least this value is *suspicious*, and prevents a pass.
 const SUSPICIOUS_SCORE: f64 = 3.0;
 /// A suspicious score postpones the verdict as long as it has risen within this many seconds.
@@ -130,7 +130,7 @@ pub(crate) struct Suspect {
 #[derive(Debug)]
 pub(crate) struct Analysis {
     pub(crate) scope: Arc<Scope>,
-    rules: AnalysisRules,
+    pub(crate) rules: AnalysisRules,
     pub(crate) baseline: Baseline,
     /// The usual failure ratio of the frontends on other nodes. It applies to a frontend without a reference.
     pub(crate) usual_elsewhere: Option<Ratio>,
@@ -167,10 +167,14 @@ impl Analysis {
         // Also score the proxies in `scope.replaced`, which no longer exist and may have been renamed. Their scores
         // show whether their traffic has reappeared at another proxy.
         for proxy in covered.chain(&scope.replaced) {
-            if self.rules.accepted.contains(&*proxy.name) {
+            if self.is_accepted(proxy) {
                 continue;
             }
-            let counts = interval.get(proxy);
+            let mut counts = interval.get(proxy);
+            if proxy.is_frontend && self.accepts_unrouted() {
+                let unrouted = std::mem::take(&mut counts.unanswered);
+                counts.errors = counts.errors.saturating_sub(unrouted);
+            }
             let references = self.references(proxy, peers);
             let metrics: &[Metric] = match proxy.is_frontend {
                 true => &FRONTEND_METRICS,
@@ -218,8 +222,9 @@ impl Analysis {
     fn observe_donors(&mut self, interval: &Interval) {
         let (scope, seconds) = (Arc::clone(&self.scope), interval.seconds);
         let usual = self.baseline.unrouted_rate().max(self.prior_unrouted_rate) * seconds;
+        let unrouted = interval.unrouted_rate() * seconds;
         // The square root adds a margin for Poisson noise.
-        let excess = interval.unrouted_rate() * seconds - usual - 2.0 * usual.sqrt();
+        let excess = unrouted - usual - 2.0 * usual.sqrt();
         let is_routed = |proxy: &&ProxyId| !proxy.is_frontend && !proxy.is_default_response();
         // A backend that had no traffic may be the successor of any donor.
         let gainers = scope.gainers.iter().filter(is_routed);
@@ -234,14 +239,19 @@ impl Analysis {
                 continue;
             }
             let counts = interval.get(donor);
-            let evidence = match excess > 0.0 {
-                true => {
-                    let suspected = (expected - excess).max(expected / 16.0);
-                    poisson_evidence(counts.requests as f64 + taken_over, expected, suspected)
-                }
-                // A quiet backend has intervals without requests, so one such interval must not reset its score.
-                false => -expected / 4.0,
+            let lacks = |lost: f64| {
+                let suspected = (expected - lost).max(expected / 16.0);
+                poisson_evidence(counts.requests as f64 + taken_over, expected, suspected)
             };
+            // A quiet backend has intervals without requests, so one such interval must not reset its score.
+            let excess_lost = if excess > 0.0 {
+                lacks(excess)
+            } else {
+                -expected / 4.0
+            };
+            // A scanner widens the margin. The loss of all requests has a known size, so its test needs no margin.
+            let gained = poisson_evidence(unrouted, usual + expected / 4.0, usual + expected);
+            let evidence = excess_lost.max(gained.min(lacks(expected)));
             let key = (Metric::Unrouted, donor.clone());
             self.add_evidence(key, evidence, counts, self.totals.seconds, seconds);
         }
@@ -493,6 +503,19 @@ impl Analysis {
         }
     }
 
+    fn is_accepted(&self, proxy: &ProxyId) -> bool {
+        self.rules.accepted.contains(&*proxy.name)
+            || (proxy.is_default_response() && self.accepts_unrouted())
+    }
+
+    /// Returns whether an accepted backend has lost a route. Requests that match no route are then expected, and count
+    /// only if another backend lacks them.
+    fn accepts_unrouted(&self) -> bool {
+        let mut donors = self.scope.donors.iter();
+        !self.rules.accepted.is_empty()
+            && donors.any(|donor| !donor.is_frontend && self.is_traffic_loss_accepted(donor))
+    }
+
     fn is_traffic_loss_accepted(&self, proxy: &ProxyId) -> bool {
         let mut names = self.scope.accepting_names(proxy);
         names.any(|name| self.rules.accepted.contains(name))
@@ -532,11 +555,12 @@ impl Analysis {
     }
 
     /// Returns whether the node's traffic looks too abnormal to become part of a baseline. This check is deliberately
-    /// cautious: half of [`SUSPICIOUS_SCORE`] is enough.
+    /// cautious: half of [`SUSPICIOUS_SCORE`] is enough. It ignores a 4xx default response, which any scanner triggers.
     pub(crate) fn is_suspicious(&self) -> bool {
-        self.tests
-            .values()
-            .any(|test| test.score.0 >= SUSPICIOUS_SCORE / 2.0)
+        self.tests.iter().any(|((metric, proxy), test)| {
+            test.score.0 >= SUSPICIOUS_SCORE / 2.0
+                && !(*metric == Metric::Rejections && proxy.is_default_response())
+        })
     }
 
     fn has_rising_suspicion(&self) -> bool {
@@ -640,7 +664,7 @@ impl Analysis {
         let unexplained = proxies.find(|(proxy, counts)| {
             let is_large_enough = |counts: &Counts| counts.completed >= MIN_REFERENCE_REQUESTS;
             self.scope.covers(proxy)
-                && !self.rules.accepted.contains(&*proxy.name)
+                && !self.is_accepted(proxy)
                 && Metric::Errors.ratio(counts).fraction() > 0.01
                 && !self
                     .references_without_peers(proxy)
@@ -715,7 +739,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .iter()
         .all(|analysis| analysis.baseline.seconds == 0.0)
     {
-        let reason = "there is no traffic history, because the agent is older or has just started";
+        let reason = "there is no traffic history; the agent may have just started";
         return Assessment::Done(Conclusion::inconclusive(reason.to_owned()));
     }
     if let Some(proxy) = analyses

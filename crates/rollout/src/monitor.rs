@@ -19,7 +19,9 @@ use hafleet_model::spec::StopAt;
 use hafleet_model::{NodeId, Revision};
 use hafleet_statistics::Row;
 
-use crate::analysis::{Analysis, AnalysisRules, Assessment, Suspect, assess};
+use crate::analysis::{
+    Analysis, AnalysisRules, Assessment, MIN_REFERENCE_REQUESTS, Suspect, assess,
+};
 use crate::baseline::{Baseline, History};
 use crate::counters::{Interval, ProxyId, Ratio, Sample, Sampler};
 use crate::handshakes::HandshakeCheck;
@@ -51,6 +53,10 @@ const MAX_REPORTED: usize = 8;
 /// An alarm is an *outage* if at least this fraction of the requests fails.
 const OUTAGE_FRACTION: f64 = 0.9;
 
+/// A failure rate above this multiple of the usual one is a new outage. Its true rate may be higher by the same factor,
+/// because it may have covered only part of an interval.
+const NEW_OUTAGE_FACTOR: f64 = 2.0;
+
 /// The maximum number of proxy names in an alarm about lost traffic, so that the alarm fits into gossip.
 const MAX_TRAFFIC_ALARM_NAMES: usize = 4;
 
@@ -72,7 +78,6 @@ struct ProxyHealth {
 #[derive(Debug)]
 struct ChangeAnalysis {
     started_at: Duration,
-    rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
     /// The node's requests per second before the change, or since a takeover.
@@ -91,9 +96,11 @@ struct ChangeAnalysis {
     failing_backends: BTreeSet<ProxyId>,
     /// Proxies that were stalled just before the change. Their stuck requests outlast even a change that fixes them.
     stalled_proxies: BTreeSet<ProxyId>,
-    /// Frontends at which requests have matched no route since the previous change, with their latest errors. The
-    /// baseline may still omit those requests. Empty if this change modifies routes, and so may be meant to fix them.
-    unrouted_frontends: BTreeMap<ProxyId, Ratio>,
+    /// The last interval before the change. It shows an outage that is too new to dominate the baseline.
+    ///
+    /// If the history omits that interval, its failures may be the previous change's, and excuse nothing. The exception is
+    /// requests that match no route, unless this change modifies routes, and so may be meant to fix them.
+    prior: Interval,
     is_watched: bool,
 }
 
@@ -103,6 +110,7 @@ pub struct Monitor {
     history: History,
     /// The latest interval, even if the history omits it.
     last_interval: Interval,
+    is_last_interval_recorded: bool,
     proxies: BTreeMap<ProxyId, ProxyHealth>,
     responses: ResponseCheck,
     /// The analyses of watched changes, oldest first, and finally that of the running revision.
@@ -237,26 +245,21 @@ impl Monitor {
             .filter(|change| now.saturating_sub(change.started_at) <= ATTRIBUTION_WINDOW)
             .map(|change| change.proxies_with_alarm(Metric::Latency))
             .unwrap_or_default();
-        let unrouted_frontends = previous
-            .filter(|_| scope.gainers.is_empty() && scope.donors.is_empty())
-            .into_iter()
-            .flat_map(|change| change.proxies_with_alarm(Metric::Errors))
-            .filter_map(|proxy| {
-                let counts = self.last_interval.get(&proxy);
-                let is_unrouted = proxy.is_frontend && counts.unanswered > 0;
-                is_unrouted.then(|| (proxy, Metric::Errors.ratio(&counts)))
-            })
-            .collect();
+        let keeps_routes = scope.gainers.is_empty() && scope.donors.is_empty();
+        let mut prior = self.last_interval.clone();
+        prior.proxies.retain(|proxy, counts| {
+            let is_unrouted = proxy.is_frontend && counts.unanswered > 0;
+            self.is_last_interval_recorded || (is_unrouted && keeps_routes)
+        });
         self.changes.retain(|change| change.is_watched);
         let excess = self.changes.len().saturating_sub(ChangeReport::MAX_EARLIER);
         self.changes.drain(..excess);
-        let mut analysis = Analysis::new(scope, rules.clone(), baseline);
+        let mut analysis = Analysis::new(scope, rules, baseline);
         analysis.usual_elsewhere = self.usual_elsewhere;
         analysis.prior_unrouted_rate = self.last_interval.unrouted_rate();
         self.changes.push(ChangeAnalysis {
             started_at: now,
             analysis,
-            rules,
             usual_load: report.load,
             lowest_load: u64::MAX,
             period_start: (0, 0.0),
@@ -265,16 +268,22 @@ impl Monitor {
             is_past_first_interval: false,
             failing_backends,
             stalled_proxies,
-            unrouted_frontends,
+            prior,
             is_watched: false,
         });
     }
 
     /// Marks the analyses that must outlive their revision, and discards earlier analyses that are no longer watched.
-    pub fn set_watched(&mut self, is_watched: impl Fn(&ChangeReport) -> bool) {
+    ///
+    /// `accepted` returns the names that were passed to `--accept`, or `None` if the analysis is not watched.
+    pub fn set_watched(&mut self, accepted: impl Fn(&ChangeReport) -> Option<BTreeSet<String>>) {
         let running = self.change_report().map(|report| report.revision);
         self.changes.retain_mut(|change| {
-            change.is_watched = is_watched(&change.report);
+            let accepted = accepted(&change.report);
+            change.is_watched = accepted.is_some();
+            if let Some(accepted) = accepted {
+                change.analysis.rules.accepted = accepted;
+            }
             change.is_watched || Some(change.report.revision) == running
         });
         // A failure excuses a watched change only if it predates all watched changes. Otherwise a second bad change
@@ -287,9 +296,10 @@ impl Monitor {
                 change
                     .stalled_proxies
                     .retain(|proxy| first.stalled_proxies.contains(proxy));
-                change
-                    .unrouted_frontends
-                    .retain(|frontend, _| first.unrouted_frontends.contains_key(frontend));
+                change.prior.proxies.retain(|proxy, counts| {
+                    let earlier = Metric::Errors.ratio(&first.prior.get(proxy)).fraction();
+                    Metric::Errors.ratio(counts).fraction() <= NEW_OUTAGE_FACTOR * earlier
+                });
             }
         }
     }
@@ -324,9 +334,10 @@ impl Monitor {
             }
             // During an analysis, the history omits only suspicious traffic. If it omitted all traffic, frequent edits
             // would leave the history empty.
-            if !change.report.alarms.is_empty() && Some(change.report.revision) == running {
+            let (is_suspicious, report) = (change.analysis.is_suspicious(), &change.report);
+            if is_suspicious && !report.alarms.is_empty() && Some(report.revision) == running {
                 self.record_from = now + HISTORY_GAP_AFTER_ALARM;
-            } else if change.analysis.is_suspicious() || !change.failing_backends.is_empty() {
+            } else if is_suspicious || !change.failing_backends.is_empty() {
                 self.record_from = now;
             }
         }
@@ -334,7 +345,8 @@ impl Monitor {
         if is_canary {
             self.record_from = now + HISTORY_GAP_AFTER_CANARY;
         }
-        if now.saturating_sub(length) >= self.record_from {
+        self.is_last_interval_recorded = now.saturating_sub(length) >= self.record_from;
+        if self.is_last_interval_recorded {
             self.history.record(&interval);
         }
 
@@ -518,7 +530,7 @@ impl ChangeAnalysis {
         self.takeover_at = Some(totals.seconds);
         self.period_start = (totals.frontend_total().requests, totals.seconds);
         self.lowest_load = u64::MAX;
-        self.rules.min_duration = MIN_ANALYSIS_DURATION;
+        self.analysis.rules.min_duration = MIN_ANALYSIS_DURATION;
         self.report.conclusion = None;
     }
 
@@ -580,11 +592,12 @@ impl ChangeAnalysis {
     }
 
     fn conclude(&self, elapsed: Duration) -> Option<Conclusion> {
+        let rules = &self.analysis.rules;
         if let Some(backend) = self.failing_backends.first() {
             let reason = format!("{backend} was already failing before the change, and still is");
-            return (elapsed >= self.rules.timeout).then(|| Conclusion::inconclusive(reason));
+            return (elapsed >= rules.timeout).then(|| Conclusion::inconclusive(reason));
         }
-        match assess(&[&self.analysis], &self.rules, elapsed.as_secs_f64()) {
+        match assess(&[&self.analysis], rules, elapsed.as_secs_f64()) {
             Assessment::Done(conclusion) => Some(conclusion),
             Assessment::Pending(_) => None,
         }
@@ -597,15 +610,26 @@ impl ChangeAnalysis {
         alarms.map(|alarm| alarm.proxy).collect()
     }
 
+    /// Returns the failure rate that an outage from just before the change may reach, or zero if there was none.
+    fn excused_fraction(&self, proxy: &ProxyId, metric: Metric) -> f64 {
+        let Ratio { all, failed } = metric.ratio(&self.prior.get(proxy));
+        let prior = Ratio::new(failed, all.max(MIN_REFERENCE_REQUESTS)).fraction();
+        let usual = metric.ratio(&self.analysis.baseline.get(proxy).history);
+        match prior > NEW_OUTAGE_FACTOR * usual.fraction() {
+            true => NEW_OUTAGE_FACTOR * prior,
+            false => 0.0,
+        }
+    }
+
     fn is_attributable(&self, alarm: &Suspect) -> bool {
         // A change may add deny rules or shorten timeouts on purpose, so rejections and aborts are not attributable.
         // If a mistaken rule takes away a backend's traffic, the `Metric::Traffic` alarm still reports that.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         let is_inherited = match alarm.metric {
             Metric::Latency => self.stalled_proxies.contains(&alarm.proxy),
-            Metric::Errors => (self.unrouted_frontends.get(&alarm.proxy))
-                .is_some_and(|before| !alarm.ratio.is_worse_than(*before)),
-            _ => false,
+            // A proxy that fails all requests serves none.
+            Metric::Traffic => self.excused_fraction(&alarm.proxy, Metric::Errors) > 1.0,
+            metric => self.excused_fraction(&alarm.proxy, metric) > alarm.ratio.fraction(),
         };
         let onset = alarm.onset - self.takeover_at.unwrap_or_default();
         onset <= MAX_ONSET_SECONDS && !may_be_intended && !is_inherited
@@ -651,8 +675,7 @@ fn has_unusual_failures(backend: &ProxyId, interval: &Interval, baseline: &Basel
     interval.get(backend).attempts().is_worse_than(usual)
 }
 
-/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and
-/// supports traffic analysis.
+/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec.
 ///
 /// `is_exempt` receives an alarm's `names`, and returns whether the alarm is exempt, for example because of `--accept`.
 /// An exempt alarm cannot fail the revision.
@@ -705,7 +728,7 @@ pub fn combine(
     } else if let Some(conclusion) = preferred_conclusion(&revision_reports) {
         conclusion
     } else if reports.is_empty() {
-        Conclusion::inconclusive("the agents are too old to analyse traffic".to_owned())
+        Conclusion::inconclusive("no live load balancer runs the fleet's spec".to_owned())
     } else {
         Conclusion::inconclusive("a later revision replaced this one".to_owned())
     };

@@ -250,6 +250,10 @@ impl Node {
         let revision = Revision::new(Term(1), self.process);
         self.monitor
             .begin(self.now, revision, Some(scope), StopAt::default());
+        if !accept.is_empty() {
+            let accepted = || accept.iter().map(ToString::to_string).collect();
+            self.monitor.set_watched(|_| Some(accepted()));
+        }
         let is_accepted = |names: &[String]| names.iter().any(|name| accept.contains(&&**name));
         // The analysis of a revision times out after 30 s.
         for second in 0..31 {
@@ -338,6 +342,8 @@ fn removing_a_route_with_traffic_fails_unless_accepted() {
     for (before, after) in [
         (routed::<2, 0> as Traffic, routed::<0, 2> as Traffic),
         (routed::<20, 3>, routed::<0, 23>),
+        // The lost requests are within a scanner's noise in any single second.
+        (routed::<6, 9>, routed::<0, 15>),
     ] {
         let node = || Node::after_a_minute_of(before);
         let text = "match no route (if intended, pass --accept old)";
@@ -350,7 +356,9 @@ fn removing_a_route_with_traffic_fails_unless_accepted() {
         assert_verdict(&canary, Verdict::Failed, text);
         for accepted in ["old", "web"] {
             let conclusion = node().apply(pruned_route(), &[accepted], after);
-            assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
+            assert_eq!(conclusion.verdict, Verdict::Passed, "{conclusion:?}");
+            let (canary, _) = node().run_canary(pruned_route(), &[accepted], before, after);
+            assert_eq!(canary.verdict, Verdict::Passed, "{canary:?}");
         }
     }
 
@@ -364,6 +372,26 @@ fn removing_a_route_with_traffic_fails_unless_accepted() {
     node.run(5, unavailable);
     let mut alarms = node.monitor.change_report().unwrap().alarms.iter();
     assert!(alarms.any(|alarm| alarm.names[0] == "old" && alarm.is_attributable));
+    let mut node = Node::after_a_minute_of(routed::<20, 0>);
+    let accepted = node.apply(pruned_route(), &["old"], unavailable);
+    assert_eq!(accepted.verdict, Verdict::Passed, "{accepted:?}");
+}
+
+#[test]
+fn accepting_one_lost_route_does_not_hide_another() {
+    let mut scope = pruned_route();
+    scope.donors.insert(ProxyId::backend("green"));
+    let mut node = Node::after_a_minute_of(routed::<20, 0>);
+    let conclusion = node.apply(scope, &["green"], routed::<0, 20>);
+    assert_verdict(&conclusion, Verdict::Failed, "pass --accept old");
+}
+
+#[test]
+fn scanner_during_the_previous_analysis_does_not_hide_a_lost_route() {
+    let mut node = Node::after_a_minute_of(normal);
+    node.apply(Scope::global(), &[], routed::<6, 6>);
+    let conclusion = node.apply(pruned_route(), &[], routed::<0, 12>);
+    assert_verdict(&conclusion, Verdict::Failed, "pass --accept old");
 }
 
 #[test]
@@ -387,6 +415,7 @@ fn route_change_does_not_fail_unless_its_own_requests_become_unrouted() {
         (pruned_route(), routed::<20, 3> as Traffic, denied_by_rule),
         (pruned_route(), routed::<20, 3>, retired),
         (pruned_route(), routed::<20, 3>, servers_404),
+        (pruned_route(), routed::<6, 9>, routed::<0, 11>),
         // In the remaining cases, a scanner starts with the change.
         (pruned_route(), routed::<0, 0>, routed::<0, 20>),
         (modified_route, routed::<20, 0>, routed::<20, 20>),
@@ -685,7 +714,7 @@ fn standby_that_takes_over_after_its_analysis_resumes_it() {
         let mut nodes = [normal, without_clients].map(Node::after_a_minute_of);
         for node in &mut nodes {
             node.apply(frontend_change(), &[], without_clients);
-            node.monitor.set_watched(|_| true);
+            node.monitor.set_watched(|_| Some(BTreeSet::new()));
         }
         let [_, standby] = &mut nodes;
         if acquires_vip {
@@ -724,7 +753,7 @@ fn standby_that_takes_over_uses_the_baseline_of_the_previous_holder() {
             standby.apply(frontend_change(), &[], after);
         } else {
             standby.apply(frontend_change(), &[], idle);
-            standby.monitor.set_watched(|_| true);
+            standby.monitor.set_watched(|_| Some(BTreeSet::new()));
             standby.monitor.record_takeover(standby.now, baseline);
             standby.run(30, after);
         }
@@ -747,7 +776,7 @@ fn standby_that_takes_over_uses_the_baseline_of_the_previous_holder() {
 fn node_that_has_passed_also_analyses_the_clients_that_it_takes_over() {
     let mut node = Node::after_a_minute_of(normal);
     node.apply(frontend_change(), &[], normal);
-    node.monitor.set_watched(|_| true);
+    node.monitor.set_watched(|_| Some(BTreeSet::new()));
     node.monitor.record_takeover(node.now, Baseline::default());
     node.run(10, errors::<50>);
     assert!(node.monitor.change_report().unwrap().alarms[0].is_attributable);
@@ -794,6 +823,39 @@ fn change_during_an_outage_is_compared_with_that_outage() {
             assert_ne!(conclusion.verdict, Verdict::Failed, "{conclusion:?}");
         }
     }
+}
+
+#[test]
+fn change_is_not_blamed_for_an_outage_that_has_just_started() {
+    // As on an agent, the samples are five seconds apart. The outage covers the last `seconds` before the last sample.
+    let verdict = |outage: Traffic, seconds: u32, after: Traffic| {
+        let mut node = Node::after_a_minute_of(normal);
+        for left in (0..10).rev() {
+            let traffic = if left < seconds { outage } else { normal };
+            if left % 5 == 0 {
+                node.run(1, traffic);
+            } else {
+                node.tick(traffic);
+            }
+        }
+        node.apply(frontend_change(), &[], after).verdict
+    };
+    for seconds in 3..10 {
+        for outage in [failing as Traffic, errors::<40>] {
+            assert_ne!(
+                verdict(outage, seconds, outage),
+                Verdict::Failed,
+                "{seconds} s"
+            );
+        }
+        assert_eq!(verdict(errors::<40>, seconds, failing), Verdict::Failed);
+    }
+    // A steady error rate is known exactly, so it needs no margin.
+    let mut node = Node::after_a_minute_of(errors::<60>);
+    assert_eq!(
+        node.apply(frontend_change(), &[], failing).verdict,
+        Verdict::Failed
+    );
 }
 
 #[test]

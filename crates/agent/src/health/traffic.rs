@@ -157,9 +157,9 @@ impl TrafficTracker {
             }
             self.track_revision(revision, report);
         }
+        // An analysis that has only just begun is not marked as watched yet.
+        self.track_watches();
         if let Some(baseline) = self.takeovers.observe(&self.fleet, &view) {
-            // An analysis that has only just begun is not marked as watched yet.
-            self.track_watches();
             (self.monitor.lock()).record_takeover(self.started.elapsed(), baseline);
         }
         let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
@@ -189,11 +189,15 @@ impl TrafficTracker {
         let last_wave = overrides
             .rollout
             .as_ref()
-            .and_then(|rollout| rollout.promoted());
+            .and_then(|rollout| rollout.promoted().zip(rollout.plan.as_ref()));
         self.monitor.lock().set_watched(|report| {
-            let mut watches = overrides.watches.active.iter();
-            watches.any(|watch| report.covers_successor_of(watch.parent))
-                || last_wave.is_some_and(|revision| report.covers(revision))
+            let watches = overrides.watches.active.iter();
+            let watches = watches.filter(|watch| report.covers_successor_of(watch.parent));
+            let last_wave = last_wave.filter(|(revision, _)| report.covers(*revision));
+            let accepted = watches.map(|watch| &watch.accept);
+            let accepted = accepted.chain(last_wave.map(|(_, plan)| &plan.accept));
+            // An analysis that covers several changes omits only what all of them accept.
+            accepted.cloned().reduce(|left, right| &left & &right)
         });
     }
 
