@@ -15,7 +15,7 @@ use hafleet_identity::Bundle;
 use hafleet_kit::block_in_place;
 use hafleet_model::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
 use hafleet_model::report::{CertificateWarnings, ExpiringCertificate, UncoveredHosts};
-use hafleet_model::spec::{Frontend, LoadedSpec};
+use hafleet_model::spec::{Frontend, HostPattern, LoadedSpec, host_covers, normalize_host};
 use hafleet_model::{Document, DocumentKind, Secrets, Spec, with_causes};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use jiff::Timestamp;
@@ -87,18 +87,15 @@ impl LoadedCertificate {
     /// Returns whether the certificate is valid for a route's `host`. If `host` is a wildcard such as `*.example.com`,
     /// the certificate only has to cover one host name in that domain.
     fn covers(&self, host: &str) -> bool {
-        let host = host.trim_end_matches('.').to_ascii_lowercase();
-        self.hostnames.iter().any(|name| {
-            let name = name.to_ascii_lowercase();
-            let parent = host.split_once('.').map(|(_, parent)| parent);
-            let wildcard_name_matches = name
-                .strip_prefix("*.")
-                .is_some_and(|domain| parent == Some(domain));
-            let wildcard_host_matches = host
-                .strip_prefix('*')
-                .is_some_and(|domain| name.ends_with(domain));
-            name == host || wildcard_name_matches || wildcard_host_matches
-        })
+        self.hostnames
+            .iter()
+            .any(|name| match (normalize_host(name), normalize_host(host)) {
+                // A wildcard in a certificate stands for exactly one label.
+                (HostPattern::Suffix(domain), HostPattern::Exact(host)) => host
+                    .strip_suffix(&domain)
+                    .is_some_and(|label| !label.contains('.')),
+                _ => host_covers(host, name),
+            })
     }
 }
 
