@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::report::{NodeReport, ServerReach};
+use hafleet_model::report::{NodeReport, STOPPED_REASON, ServerReach};
 use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::absent_node::AbsentNode;
@@ -495,8 +495,7 @@ impl PeerObservation {
             },
             (Presence::Live, _) => Liveness::Live,
             (Presence::Gone, _) if self.has_left => Liveness::Dead {
-                // The agent's health checks and released CLIs match this exact text.
-                reason: "it has left".to_owned(),
+                reason: STOPPED_REASON.to_owned(),
             },
             (_, Some(LinkState::Refused { .. })) => Liveness::Dead {
                 reason: "nothing listens on its port".to_owned(),

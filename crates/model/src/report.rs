@@ -30,6 +30,9 @@ pub use serving::{ServerReach, ServingFault};
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 pub use vip::{ReservedAddress, VipFault, VipOwnership};
 
+/// The liveness reason of a node whose agent has shut down cleanly. Released CLIs match this text, so it cannot change.
+pub const STOPPED_REASON: &str = "it has left";
+
 /// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
 ///
 /// Released agents depend on the serialized field names, so those names cannot change.

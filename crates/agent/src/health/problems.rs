@@ -10,7 +10,7 @@ use hafleet_cluster::{ConnectionSide, LinkState, Liveness, Member, View};
 use hafleet_identity::CertificateDetails;
 use hafleet_kit::{abridged, display};
 use hafleet_model::overrides::Overrides;
-use hafleet_model::report::NodeReport;
+use hafleet_model::report::{NodeReport, STOPPED_REASON};
 use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
 use hafleet_state::{clocks, describe_role, quorum_size};
@@ -204,8 +204,7 @@ impl<'a> HealthSnapshot<'a> {
     fn unreachable_node_problem(&self, member: &Member) -> Problem {
         let id = &member.report.id;
         let reason = match &member.liveness {
-            // The cluster layer gives this reason for an agent that has shut down cleanly.
-            Liveness::Dead { reason } if reason == "it has left" => "its agent was stopped",
+            Liveness::Dead { reason } if reason == STOPPED_REASON => "its agent was stopped",
             Liveness::Dead { reason } | Liveness::Suspect { reason } => reason,
             // Not reached, because only dead members are passed in.
             Liveness::Live => "",

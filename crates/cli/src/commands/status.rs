@@ -4,6 +4,7 @@ use std::path::Path;
 
 use hafleet_api::v1::{self, apply_status, haproxy_status, node_status};
 use hafleet_kit::display;
+use hafleet_model::report::STOPPED_REASON;
 use tokio_stream::StreamExt as _;
 
 use super::health;
@@ -523,8 +524,7 @@ fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
 fn node_problem(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {
-            // Agents report this exact text for a node whose agent shut down cleanly.
-            "it has left" => format!(
+            STOPPED_REASON => format!(
                 "{}: agent was stopped; HAProxy may still be serving",
                 node.id
             ),
