@@ -27,7 +27,13 @@ pub(crate) async fn edit_server(
         fields.insert(0, args.server.server.clone());
     }
     if fields.is_empty() && action != Action::Remove {
-        let message = "a FIELD is required: ADDRESS:PORT, or KEY=VALUE such as weight=50";
+        let message = match action {
+            Action::Add => format!(
+                "{:?} is not a valid ADDRESS:PORT, so a FIELD is required, such as 10.0.1.11:3000",
+                args.server.server
+            ),
+            _ => "a FIELD is required: ADDRESS:PORT, or KEY=VALUE such as weight=50".to_owned(),
+        };
         return Err(Failure::invalid(message));
     }
     let edit = v1::SpecEdit {

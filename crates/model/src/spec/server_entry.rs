@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use hafleet_haproxy_text::is_host_name;
@@ -16,7 +17,13 @@ use super::Server;
 pub fn server_mapping(text: &str) -> Option<Value> {
     let (address, port) = text.rsplit_once(':')?;
     let port: u16 = port.parse().ok()?;
-    is_host_name(address).then(|| json!({"name": text, "address": address, "port": port}))
+    // A numeric address is an IPv4 address, possibly mistyped, and never a host name.
+    let is_numeric = address.chars().all(|c| c.is_ascii_digit() || c == '.');
+    let is_valid = match is_numeric {
+        true => address.parse::<Ipv4Addr>().is_ok(),
+        false => is_host_name(address),
+    };
+    is_valid.then(|| json!({"name": text, "address": address, "port": port}))
 }
 
 /// Returns the entries of all `servers` lists in an untyped spec or part.
@@ -124,6 +131,7 @@ mod tests {
         for (server, expected) in [
             ("10.0.1.11", "use ADDRESS:PORT"),
             ("10.0.1.11:70000", "use ADDRESS:PORT"),
+            ("192.0.2.256:3000", "use ADDRESS:PORT"),
             ("http://app:80", "use ADDRESS:PORT"),
             ("'a b:80'", "use ADDRESS:PORT"),
             ("'[2001:db8::1]:80'", "needs a mapping"),
