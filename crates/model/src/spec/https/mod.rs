@@ -17,8 +17,8 @@ pub(super) use expansion::{Expansion, append, expand};
 
 use super::validate::is_host_pattern;
 use super::{
-    AcmeCertificate, AcmeDirectory, Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion,
-    canonical_name,
+    AcmeCertificate, AcmeDirectory, Bind, BindAddress, BindTls, ClientVerify, Frontend, Mode,
+    TlsVersion, canonical_name,
 };
 use crate::secrets::CertificateName;
 
@@ -58,7 +58,8 @@ impl Frontend {
     /// Returns the TLS bind that the preset implies, if the frontend lacks it. HAProxy cannot listen for TLS without a
     /// certificate, so a frontend that has only teams' hosts gets this bind with the first team certificate.
     pub(super) fn deferred_tls_bind(&self) -> Option<Bind> {
-        if self.https.is_none() || self.binds.iter().any(|bind| bind.tls.is_some()) {
+        let is_expanded = self.https.is_some() && self.mode == Mode::Http;
+        if !is_expanded || self.binds.iter().any(|bind| bind.tls.is_some()) {
             return None;
         }
         Some(Bind {

@@ -211,10 +211,12 @@ fn errors_in_implied_fields_point_at_written_fields() {
             "{error}"
         );
     }
-    let tcp = load(&spec("https: auto, mode: tcp", ""))
-        .unwrap_err()
-        .to_string();
-    assert!(tcp.contains("mode tcp does not support `https`"), "{tcp}");
+    for binds in ["", "binds: [{port: 443}]"] {
+        let tcp = load(&spec(&format!("https: auto, mode: tcp, {binds}"), ""));
+        let tcp = tcp.unwrap_err().to_string();
+        assert!(tcp.contains("or replace `https` with `binds`"), "{tcp}");
+        assert!(!tcp.contains("frontends[0].binds"), "{tcp}");
+    }
 
     // The same holds for later stages, such as HAProxy's check.
     let loaded = load(&spec(&format!("https: auto, {SHOP}"), "")).unwrap();

@@ -19,10 +19,11 @@ const MAX_CONTENT_TYPE_BYTES: usize = 128;
 impl Validator<'_> {
     pub(super) fn check_frontend(&mut self, path: &str, frontend: &Frontend) {
         self.check_name(&format!("{path}.name"), &frontend.name);
-        if frontend.binds.is_empty() {
+        // The error for `https` in mode tcp already asks for binds.
+        if frontend.binds.is_empty() && !(frontend.https.is_some() && frontend.mode == Mode::Tcp) {
             self.error(
                 format!("{path}.binds"),
-                "the list is empty: add at least one bind, such as `- port: 8080`, or set `https: auto`",
+                "the list is empty: add at least one bind, such as `- port: 8080`, or set `https: auto` in mode http",
             );
         }
         for (index, bind) in frontend.binds.iter().enumerate() {

@@ -123,8 +123,12 @@ impl Validator<'_> {
         let http_fields = http_fields.into_iter().filter(|(_, is_set)| *is_set);
         let http_fields: Vec<_> = http_fields.map(|(field, _)| format!("`{field}`")).collect();
         if !http_fields.is_empty() {
+            let alternative = match frontend.https {
+                Some(_) => ", or replace `https` with `binds`, with `tls` to terminate TLS",
+                None => "",
+            };
             let message = format!(
-                "mode tcp does not support {}: use mode http",
+                "mode tcp does not support {}: use mode http{alternative}",
                 http_fields.join(", ")
             );
             self.error(format!("{path}.mode"), message);
