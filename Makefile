@@ -168,9 +168,10 @@ test-benchmarks: build-deps # run the unit tests of the benchmarks
 	$(CARGO) test --quiet --package hafleet-benchmarks
 
 .PHONY: simulate
-simulate: build-deps ## run deterministic fleet simulations with injected faults, without and with service discovery; options: SEEDS=10000, FROM=0 (the first seed)
+simulate: build-deps ## run deterministic fleet simulations with injected faults, also with service discovery and with membership changes; options: SEEDS=10000, FROM=0 (the first seed)
 	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0)
 	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0) --discovery
+	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0) --membership
 
 .PHONY: simulate-mutations
 simulate-mutations: build-deps ## check that the simulation detects deliberately injected bugs; options: SEEDS=5000 per bug, FROM=0

@@ -164,6 +164,12 @@ pub enum Failure {
     WouldUndo(String),
     #[error("no other live node would remain: stop the agent on {0} instead of leaving the fleet")]
     LastNode(NodeId),
+    #[error(
+        "the fleet would have no quorum without {node}; missing: {}; wait for these nodes, or remove the permanently \
+         lost ones first with `hafleet node remove NODE`; if {node} was drained, `hafleet node undrain {node}` undoes that",
+        format_missing(missing)
+    )]
+    WouldEndQuorum { node: NodeId, missing: Vec<String> },
     /// A compare-and-swap failed, because another write came first.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
          apply again with --expect {}", revision_or_none(*.current), revision_or_none(*.current))]
@@ -303,6 +309,7 @@ impl From<Failure> for Status {
             | Failure::ClientLacksRollouts
             | Failure::PreviouslyRolledBack(_)
             | Failure::WouldUndo(_)
+            | Failure::WouldEndQuorum { .. }
             | Failure::HasOwnConfiguration { .. } => Code::FailedPrecondition,
             Failure::RolloutInProgress { .. } | Failure::WouldEndRollout { .. } => {
                 set_reason(&mut details, reason::ROLLOUT_UNDER_WAY);

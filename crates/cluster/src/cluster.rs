@@ -32,6 +32,7 @@ use crate::startup;
 use crate::storage::offload;
 use crate::store::{Conflict, Store, StoreError};
 use crate::view::View;
+use crate::voters::VoterChange;
 use crate::write::{
     ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest, Writer,
 };
@@ -202,6 +203,7 @@ impl Cluster {
             report.stored_revisions = before.stored_revisions.clone();
             report.is_witness = before.is_witness;
             report.is_settling = before.is_settling;
+            report.store_id = before.store_id;
             report.is_new = before.is_new;
             report.fleet_id = before.fleet_id;
             report.fleet_rank = before.fleet_rank;
@@ -273,6 +275,15 @@ impl Cluster {
     /// Call this before reporting that a request changes nothing.
     pub async fn confirm_newest(&self, kind: DocumentKind, read: Option<RevisionId>) -> bool {
         self.shared.writer.confirm_newest(kind, read).await
+    }
+
+    /// Returns the change of the voters that is due, if this node is the leader. The caller writes it to the overrides,
+    /// and calls this method again after that, and whenever the view changes.
+    ///
+    /// # Errors
+    /// Fails if the documents cannot be read from a quorum. The caller should retry.
+    pub async fn next_voter_change(&self) -> Result<Option<VoterChange>, WriteError> {
+        self.shared.writer.next_voter_change().await
     }
 
     /// Writes a new revision of a document.

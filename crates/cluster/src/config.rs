@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hafleet_model::report::{InstanceName, NodeReport};
 use hafleet_model::spec::NodeAddress;
-use hafleet_model::{Document, FleetName, NodeId};
+use hafleet_model::{FleetName, NodeId};
 
 use crate::limits::MAX_BODY_LEN;
 
@@ -16,8 +16,6 @@ pub const MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
 pub const HISTORY_LIMIT: usize = 1000;
 /// The default for [`ClusterConfig::history_bytes`]: two document bodies of the maximum size.
 pub const HISTORY_BYTES: usize = 2 * MAX_BODY_LEN;
-
-pub type RemovedNodesParser = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
 /// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
 pub trait KeyProvider: Debug + Send + Sync {
@@ -57,8 +55,6 @@ pub struct ClusterConfig {
     /// How long a removed node is remembered. The same limit applies to the stored member list: at startup, a node
     /// treats that list as expired if the node has not seen any other member for this long.
     pub member_retention: Duration,
-    /// Reads the set of removed nodes from the overrides. If it returns `None`, the previous set remains in effect.
-    pub parse_removed: RemovedNodesParser,
     /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
     /// Whether the node rejects documents from peers until
@@ -89,7 +85,6 @@ impl ClusterConfig {
             seeds: Vec::new(),
             timing: Timing::default(),
             member_retention: MEMBER_RETENTION,
-            parse_removed: |_| Some(BTreeSet::new()),
             history_limit: HISTORY_LIMIT,
             requires_revocation_check: false,
             history_bytes: HISTORY_BYTES,

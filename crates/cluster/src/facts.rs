@@ -31,6 +31,8 @@ const MAX_KEY_CHARS_IN_ERROR: usize = 64;
 const CONDITION_OVERHEAD: usize = 40;
 
 // The gossip keys. Some have obscure names, because a key cannot be renamed once it has been released.
+/// Sorts first, so that peers never receive a report without it, and mistake the node for an old agent.
+const STORE_ID: &str = "_store";
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -165,6 +167,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         awaits_admission: false,
         resource_access: None,
         is_settling: false,
+        store_id: None,
         is_new: false,
         is_stopping: false,
         fleet_id: None,
@@ -274,6 +277,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (STATSD_ERROR, report.statsd_error.as_deref().map(truncate)),
         (OTLP_ERROR, report.otlp_error.as_deref().map(truncate)),
         (SETTLING, encode_flag(report.is_settling)),
+        (STORE_ID, report.store_id.map(|id| id.to_string())),
         (NEW, encode_flag(report.is_new)),
         (STOPPING, encode_flag(report.is_stopping)),
         (SUPPORTS_INTERMEDIATE_CA, encode_flag(true)),
@@ -385,6 +389,7 @@ pub(crate) fn from_gossip<'a>(
             WITNESS => report.is_witness = !value.is_empty(),
             INSTANCE => report.instance = parse_optional(key, value)?,
             SETTLING => report.is_settling = !value.is_empty(),
+            STORE_ID => report.store_id = parse_optional(key, value)?,
             NEW => report.is_new = !value.is_empty(),
             STOPPING => report.is_stopping = !value.is_empty(),
             FLEET_ID => report.fleet_id = parse_optional(key, value)?,

@@ -3,9 +3,10 @@
 //! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. Each node reports the
 //! committed ID of its fleet. A node that has none yet can *adopt* the committed ID of its peers.
 //!
-//! Fleets meet if, for example, a node first runs standalone and then joins other nodes. The fleet with a majority of
-//! the nodes wins. The other nodes *switch*: they keep their own documents only as conflicts, and fetch the winning
-//! fleet's documents. If no fleet has a majority, the highest [`FleetRank`] wins, and then the highest ID.
+//! Fleets meet if, for example, a node first runs standalone and then joins other nodes. `membership::identity` selects
+//! the peers that take part, so that two fleets of several nodes never meet here. The fleet with a majority of
+//! those nodes wins. The other nodes *switch*: they keep their own documents only as conflicts, and fetch
+//! the winning fleet's. If no fleet has a majority, the highest [`FleetRank`] wins, and then the highest ID.
 
 use hafleet_model::{FleetId, FleetRank, RevisionId};
 

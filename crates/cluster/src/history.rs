@@ -5,7 +5,7 @@
 //! its *ancestry*: the IDs of its predecessors, newest first. If a node adopts a revision whose ancestry lacks some
 //! local revisions, the history has forked and those local revisions become conflicts. This module performs no I/O.
 
-use hafleet_model::RevisionId;
+use hafleet_model::{Revision, RevisionId};
 
 /// The IDs of a document's revisions, oldest first. Each is the parent of the next, and the last is the *head*. The
 /// parent of the oldest revision may have been trimmed.
@@ -37,7 +37,7 @@ pub enum Classification {
 pub struct Adoption {
     /// The incoming revision's ancestors that the history lacks, oldest first.
     pub between: Vec<RevisionId>,
-    /// The local revisions that are not ancestors of the incoming revision, oldest first. They become conflicts.
+    /// The local revisions that are not ancestors of the incoming revision, or not known to be, oldest first.
     pub lost: Vec<RevisionId>,
 }
 
@@ -162,7 +162,7 @@ impl History {
     }
 
     /// Like [`History::classify`], but for when the sender cannot provide more ancestors. If no common ancestor is
-    /// found, all local revisions become conflicts, so that none is dropped silently (invariant I4).
+    /// found, all local revisions leave the history.
     pub fn classify_final(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
         match self.classify(incoming, ancestry) {
             Classification::NeedsAncestry => Classification::Adopt(Adoption {
@@ -185,6 +185,13 @@ impl History {
     pub fn trim(&mut self, limit: usize) -> Vec<RevisionId> {
         let excess = self.revision_ids.len().saturating_sub(limit.max(1));
         self.revision_ids.drain(..excess).collect()
+    }
+
+    /// Returns whether the revision can be an ancestor that was trimmed from this history.
+    pub fn may_have_trimmed(&self, revision_id: RevisionId) -> bool {
+        let Revision { term, sequence } = revision_id.revision;
+        (self.revision_ids.first())
+            .is_some_and(|first| sequence < first.revision.sequence && term <= first.revision.term)
     }
 
     /// Returns whether the history has a different digest under the same revision number.

@@ -1,7 +1,7 @@
 //! Membership, leader election and document replication for a fleet of agents.
 //!
-//! Nodes discover each other through gossip over gRPC and elect a leader. The leader writes revisions of opaque
-//! documents, and every node persists them in its [`Store`]. The crate does not interpret the documents.
+//! Nodes discover each other through gossip over gRPC and elect a leader. The leader writes revisions of
+//! documents, and every node persists them in its [`Store`]. The crate interprets only the [`Roll`] in the overrides.
 //!
 //! [`Cluster::start`] joins the fleet. The [`Cluster`] handle provides the documents and the current [`View`] of the
 //! members. The leader writes with [`Cluster::write`]. The caller serves the returned [`PeerServer`] on the same port
@@ -27,6 +27,7 @@
 //! | Leader election | [`leadership`], `membership` | `driver` |
 //! | Fast failover | `succession::rules` | `SuccessionRunner` |
 //! | Writes | [`mod@history`], `write::rules` | `Writer` |
+//! | Who votes | `voters` | `Writer`, and the caller of [`Cluster::next_voter_change`] |
 //! | Catching up | `repair::rules` | `Repairer` |
 //! | Conflict replication | `gather::rules` | `ConflictGatherer` |
 //! | Failure detection | [`view`] | `links`, `gossip` |
@@ -85,6 +86,7 @@ mod terms;
 mod throttle;
 pub mod view;
 mod vote;
+mod voters;
 mod write;
 
 /// The crate's state machines without tasks, network, clock or disk, for simulations of whole fleets.
@@ -110,6 +112,7 @@ pub mod machines {
     pub use crate::succession::rules as succession;
     pub use crate::terms::{MAX_TERM_STEP, is_far_above};
     pub use crate::vote::TermVote;
+    pub use crate::voters::{QUORUM_DOCUMENTS, VoterStep, VoterTask};
     pub use crate::write::rules as write;
 
     /// The behaviour of a node whose disk is unresponsive.
@@ -127,9 +130,9 @@ mod proto {
 pub use absent_node::AbsentNode;
 pub use cluster::{Cluster, ClusterError, EraseSummary};
 pub use config::{
-    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyProvider, MEMBER_RETENTION, RemovedNodesParser,
-    Timing,
+    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyProvider, MEMBER_RETENTION, Timing,
 };
+pub use documents::Roll;
 pub use duplicate_node::find_duplicate_node;
 pub use exchange::server::PeerService;
 pub use facts::MAX_MACHINE_ADDRESSES;
@@ -141,6 +144,7 @@ pub use store::{Conflict, ConflictReason, Store, StoreError};
 pub use view::{
     ConnectionSide, LeadershipStatus, LinkState, Liveness, Member, SeedShortfall, View,
 };
+pub use voters::{VoterChange, Voting};
 pub use write::{
     ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest,
 };

@@ -1,48 +1,52 @@
 //! The membership state machine. Each [`Membership::refresh`] derives the members, the term, the leader and this node's
 //! gossip state from its observations of the peers.
 //!
-//! *Seeds* are the peers listed in a node's configuration. A node is *new* until it becomes an *established* member.
-//! That happens when a leader *admits* the node, or when the node *founds* a fleet together with most of its seeds. A
-//! new node counts the seeds that it has never reached as dead members.
+//! *Seeds* are the peers listed in a node's configuration. A node is *new* until it votes.
 //!
 //! A *head* is the newest revision of a document. An *unfit* node is ineligible to lead. The overrides list the nodes
-//! that were *removed* from the fleet. Removed nodes do not count towards the quorum. A *stall* is a period in which
+//! that were *removed* from the fleet. A *stall* is a period in which
 //! this agent did not run, for example because its VM was paused.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
 
+mod candidates;
+mod founding;
+mod identity;
+mod inferred;
 mod leader_evidence;
 mod local_report;
-mod missed_joins;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::{DocumentKind, FleetId, FleetRank, NodeId, Term};
+use hafleet_model::voters::Electorate;
+use hafleet_model::{FleetRank, NodeId, Term};
 
-use crate::bootstrap::{SeedStatus, nodes_by_seed};
+use crate::bootstrap::SeedStatus;
 use crate::clock::Clock;
-use crate::config::{RemovedNodesParser, Timing};
-use crate::documents::Documents;
+use crate::config::Timing;
+use crate::documents::{Documents, Roll};
 use crate::exchange::handlers::HandlerError;
-use crate::facts::{Facts, MAX_ADMITTED, UNFIT_NOT_ADMITTED};
-use crate::fleet_identity::{FleetIdDecision, FleetIdInputs, NodeFleetState};
+use crate::facts::{Facts, UNFIT_NOT_ADMITTED};
 use crate::leadership::{Decision, Leadership, Observation, Presence, Role, responsive_leader};
 use crate::links::LinkStatus;
-use crate::roster::{GossipState, RemovedNodes, Roster, highest_term};
+use crate::roster::{GossipState, Roster, highest_term};
 use crate::seeds::ResolvedSeeds;
-use crate::storage::{Establishment, Storage};
+use crate::storage::Storage;
 use crate::store::StoreError;
 use crate::succession::rules::SuccessionOutcome;
 use crate::terms;
 use crate::throttle::LogThrottle;
 use crate::view::{LeadershipStatus, LinkState, Liveness, Member, PeerObservation, View};
+use crate::voters::Voting;
 
 pub use local_report::LocalReport;
 
+use candidates::Candidates;
+use identity::PendingFleetSwitch;
 use leader_evidence::LeaderEvidence;
 
 /// How long a node stays ineligible to lead after it failed to persist a term.
@@ -100,8 +104,6 @@ pub struct MembershipConfig {
     pub timing: Timing,
     /// See [`ClusterConfig::member_retention`](crate::ClusterConfig::member_retention).
     pub retention: Duration,
-    /// See [`ClusterConfig::parse_removed`](crate::ClusterConfig::parse_removed).
-    pub parse_removed: RemovedNodesParser,
 }
 
 #[derive(Debug)]
@@ -110,7 +112,8 @@ pub struct Membership {
     clock: Clock,
     documents: Arc<Documents>,
     roster: Roster,
-    removed: RemovedNodes,
+    roll: Arc<Roll>,
+    candidates: Candidates,
     local_report: Arc<LocalReport>,
     leadership: Leadership,
     /// The leader that was reachable at the last refresh, which may be this node.
@@ -128,6 +131,8 @@ pub struct Membership {
     deferral_reason: Option<Deferral>,
     pending_switch: Option<PendingFleetSwitch>,
     fleet_rank: FleetRank,
+    /// The peers that this node knew before either had a fleet ID, until they share one.
+    cofounders: BTreeSet<NodeId>,
     throttle: LogThrottle,
 }
 
@@ -135,14 +140,6 @@ pub struct Membership {
 struct TermStoreFailure {
     failed_at: Instant,
     message: String,
-}
-
-/// A decision to replace the local documents with those of another fleet, usually because that fleet has the majority.
-#[derive(Debug, Clone, Copy)]
-struct PendingFleetSwitch {
-    /// The fleet to switch to. `None` is a fleet without an ID.
-    fleet_id: Option<FleetId>,
-    decided_at: Instant,
 }
 
 impl Membership {
@@ -165,7 +162,9 @@ impl Membership {
             started_at_ms: clock.now_ms(),
             founding_since: clock.now(),
             clock,
-            removed: RemovedNodes::new(Arc::clone(&documents), config.parse_removed),
+            roll: documents.roll(),
+            candidates: Candidates::default(),
+            cofounders: roster.members_without_fleet_id(),
             documents,
             roster,
             local_report,
@@ -205,12 +204,17 @@ impl Membership {
     /// Updates the members and the election from `inputs`, and persists whatever must be durable.
     pub fn refresh(&mut self, inputs: &MembershipInputs) -> MembershipUpdate {
         // Observe the peers and persist the member list.
-        self.removed.refresh();
-        let removed = self.removed.nodes();
+        self.roll = self.documents.roll();
+        if let Err(error) = self.documents.ensure_store_id() {
+            self.record_store_error(&error);
+        }
+        let removed = &self.roll.removed;
         let now = self.clock.now();
         let mut observations = self
             .roster
             .observe(&inputs.gossip, &inputs.links, removed, now);
+        let fleet_id = self.documents.fleet_id();
+        let foreign = (self.roster).split_off_foreign(&mut observations, fleet_id, removed, now);
         self.leader_evidence.apply_to(&mut observations, now);
         self.roster
             .confirm_members(&observations, removed.contains(&self.local_id));
@@ -225,18 +229,24 @@ impl Membership {
         // Decide whether this node may lead, and make the highest term durable before the election step.
         let seed_status = self.evaluate_seeds_and_establish(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
-        self.fleet_rank = self.rank_fleet(&observations, inputs);
-        self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
-        self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
+        let unreached_seed_count = seed_status.unreached_seeds.len();
+        let is_outvoted =
+            self.reconcile_fleet_id(&observations, &foreign, inputs, unreached_seed_count);
+        self.deferral_reason = if has_implausible_term {
+            Some(Deferral::ImplausibleTerm)
+        } else if is_outvoted {
+            Some(Deferral::OtherFleet)
+        } else if self.has_missed_joins(&observations) {
+            Some(Deferral::MissedJoins)
+        } else {
+            let has_better_peer = observations.values().any(|peer| self.can_lead(peer));
+            (!self.votes() && has_better_peer).then_some(Deferral::NotAdmitted)
+        };
         let highest = self.sync_highest_term(&observations);
 
         // Run one election step.
-        let election_input = self.election_input(
-            &observations,
-            inputs,
-            seed_status.unreached_seeds.len(),
-            highest,
-        );
+        let election_input =
+            self.election_input(&observations, inputs, unreached_seed_count, highest);
         // Read the clock again, so that time spent waiting for the disk counts as a stall.
         let decision = self.leadership.observe(self.clock.now(), &election_input);
         let highest = self.execute(decision, highest);
@@ -252,7 +262,13 @@ impl Membership {
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
         facts.quorum_size = self.quorum_size_to_gossip(&observations, inputs);
-        let view = self.view(observations, seed_status, &facts, highest);
+        let mut view = self.view(observations, seed_status, &facts, highest);
+        let foreign = foreign
+            .into_iter()
+            .filter(|(_, peer)| peer.liveness().is_live());
+        view.foreign_nodes = foreign.map(|(id, _)| id).collect();
+        view.voting.ready =
+            (self.candidates).update(&view, &self.documents, self.confirmation_delay, now);
         facts.admitted = self.admit_new_nodes(&view);
         MembershipUpdate {
             view,
@@ -264,7 +280,7 @@ impl Membership {
 
     /// Persists the member list. If that fails, the next refresh retries.
     fn persist_members(&mut self, observations: &BTreeMap<NodeId, PeerObservation>, now: Instant) {
-        if let Err(error) = self.roster.persist(observations, self.removed.nodes()) {
+        if let Err(error) = self.roster.persist(observations, &self.roll.removed) {
             let message = error.to_string();
             if self.throttle.should_log(now, "members", &message) {
                 tracing::error!(%error, "failed to persist the member list");
@@ -317,7 +333,7 @@ impl Membership {
         if !is_handing_over {
             return None;
         }
-        let removed = self.removed.nodes();
+        let removed = &self.roll.removed;
         let can_lead = |(id, peer): &(&NodeId, &PeerObservation)| {
             peer.is_connected()
                 && !peer.has_left
@@ -328,202 +344,24 @@ impl Membership {
         observations.iter().find(can_lead).map(|(id, _)| id.clone())
     }
 
-    /// Returns the new nodes to admit. Only an established leader with a quorum admits nodes.
-    ///
-    /// A new node must first be live for `confirmation_delay`. That delay lets a leader that has just been partitioned
-    /// from the fleet notice the loss of its quorum before it admits the node.
-    fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
-        let now = self.clock.now();
-        self.track_joining_nodes(view, now);
-        let may_admit =
-            self.roster.is_established() && view.leadership.is_leader() && view.has_quorum();
-        if !may_admit {
-            return BTreeSet::new();
-        }
-        let due = self
-            .joining_since
-            .iter()
-            .filter(|(_, since)| now.saturating_duration_since(**since) >= self.confirmation_delay);
-        due.take(MAX_ADMITTED).map(|(id, _)| id.clone()).collect()
+    fn can_lead(&self, peer: &PeerObservation) -> bool {
+        // `is_current` means that the report comes from gossip, and not from the stored member list.
+        peer.is_current
+            && peer.presence() == Presence::Live
+            && peer.report.unfit_reason.is_none()
+            && !peer.report.is_new
+            && !self.roll.removed.contains(&peer.report.id)
     }
 
-    fn track_joining_nodes(&mut self, view: &View, now: Instant) {
-        let previous = std::mem::take(&mut self.joining_since);
-        for member in view.live_peers() {
-            if member.is_counted && member.report.is_new {
-                let id = &member.report.id;
-                let since = previous.get(id).copied().unwrap_or(now);
-                self.joining_since.insert(id.clone(), since);
-            }
-        }
+    fn is_listed(&self) -> bool {
+        self.roll.voters.current != Electorate::Inferred
     }
 
-    /// Returns the reason why this node should let a peer lead instead, if any.
-    fn find_deferral_reason(
-        &self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        has_implausible_term: bool,
-    ) -> Option<Deferral> {
-        if has_implausible_term {
-            return Some(Deferral::ImplausibleTerm);
+    fn votes(&self) -> bool {
+        match (&self.roll.voters.current, self.documents.store_id()) {
+            (Electorate::Listed(seats), Some(own)) => seats.get(&self.local_id) == Some(&own),
+            _ => self.roster.is_established(),
         }
-        if self.pending_switch.is_some() {
-            return Some(Deferral::OtherFleet);
-        }
-        let removed = self.removed.nodes();
-        let can_lead = |(id, peer): (&NodeId, &PeerObservation)| {
-            // `is_current` means that the report comes from gossip, and not from the stored member list.
-            peer.is_current
-                && peer.presence() == Presence::Live
-                && peer.report.unfit_reason.is_none()
-                && !peer.report.is_new
-                && !removed.contains(id)
-        };
-        // Only live peers can make this node switch fleets, but the last reports of dead peers suffice to defer.
-        let fleet_id = self.documents.fleet_id();
-        let mut rivals = (observations.iter()).filter(|(_, peer)| peer.report.fleet_id != fleet_id);
-        if rivals.any(can_lead)
-            && let FleetIdDecision::Switch(_) = self.decide_fleet_id(observations, 0, |_| true)
-        {
-            return Some(Deferral::OtherFleet);
-        }
-        if self.has_missed_joins(observations) {
-            return Some(Deferral::MissedJoins);
-        }
-        let is_new = !self.roster.is_established();
-        (is_new && observations.iter().any(can_lead)).then_some(Deferral::NotAdmitted)
-    }
-
-    /// Returns this node's rank. The fleet ID does not suffice, because a fleet may have grown since generating it.
-    fn rank_fleet(
-        &self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        inputs: &MembershipInputs,
-    ) -> FleetRank {
-        let is_alone = self.documents.fleet_id().is_some_and(|fleet_id| {
-            let mut peers = observations.values();
-            fleet_id < FleetId::generate(2, 0)
-                && self.removed.nodes().is_empty()
-                && peers.all(|peer| peer.report.fleet_id != Some(fleet_id))
-        });
-        if !is_alone {
-            return FleetRank::Shared;
-        }
-        // A seed without a node proves nothing: it may be left over from a member that this node has forgotten.
-        let seeds = nodes_by_seed(&self.local_id, observations, inputs);
-        match seeds.iter().flatten().all(|id| *id == self.local_id) {
-            true => FleetRank::Standalone,
-            false => FleetRank::Joining,
-        }
-    }
-
-    /// Reconciles this node's fleet ID with those of its peers. A node without an ID can *adopt* the peers' ID. A node
-    /// from a different fleet can *switch*: it replaces its documents with those of the peers' fleet.
-    ///
-    /// A switch waits until the decision has been stable for `confirmation_delay`, because gossip takes time to spread.
-    fn reconcile_fleet_id(
-        &mut self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        unreached_seed_count: usize,
-    ) {
-        let is_live = |peer: &PeerObservation| peer.liveness().is_live();
-        let decision = self.decide_fleet_id(observations, unreached_seed_count, is_live);
-        let now = self.clock.now();
-        match decision {
-            FleetIdDecision::Keep => self.pending_switch = None,
-            FleetIdDecision::Adopt(fleet_id) => {
-                self.pending_switch = None;
-                match self.documents.set_fleet_id(Some(fleet_id)) {
-                    Ok(()) => tracing::info!("adopted the fleet identity"),
-                    Err(error) => self.log_fleet_id_error(&error, now),
-                }
-            }
-            FleetIdDecision::Switch(fleet_id) => self.switch_fleet_once_stable(fleet_id, now),
-        }
-    }
-
-    fn switch_fleet_once_stable(&mut self, fleet_id: Option<FleetId>, now: Instant) {
-        let decided_at = match self.pending_switch {
-            Some(pending) if pending.fleet_id == fleet_id => pending.decided_at,
-            _ => now,
-        };
-        self.pending_switch = Some(PendingFleetSwitch {
-            fleet_id,
-            decided_at,
-        });
-        if now.saturating_duration_since(decided_at) < self.confirmation_delay {
-            return;
-        }
-
-        tracing::warn!(
-            origin = ?fleet_id,
-            "the local documents belong to a different fleet than the majority's; keeping \
-             them as conflicts and fetching the majority's documents"
-        );
-        if let Err(error) = self.documents.switch_fleet(fleet_id) {
-            self.log_fleet_id_error(&error, now);
-            return;
-        }
-        self.pending_switch = None;
-        tracing::info!("replaced the local fleet identity and kept the old documents as conflicts");
-    }
-
-    fn log_fleet_id_error(&mut self, error: &StoreError, now: Instant) {
-        if self.throttle.should_log(now, "origin", &error.to_string()) {
-            tracing::error!(%error, "failed to persist the fleet identity");
-        }
-    }
-
-    /// Compares the local fleet ID and spec with those of the peers that `is_voter` selects.
-    fn decide_fleet_id(
-        &self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        unreached_seed_count: usize,
-        is_voter: fn(&PeerObservation) -> bool,
-    ) -> FleetIdDecision {
-        let removed = self.removed.nodes();
-        // Removed nodes normally do not count. The exception follows a partition in which each side removed the other
-        // side's nodes. Once the partition heals, this node may follow a leader that the local overrides list as
-        // removed. Only a leader can undo removals, so this node instead counts the removed nodes that are live. It can
-        // then see that the other side's fleet has the majority, and switch to that fleet's documents.
-        let leader = self
-            .reachable_leader
-            .as_ref()
-            .filter(|id| **id != self.local_id);
-        let is_leader_removed = leader.is_some_and(|id| removed.contains(id));
-        let is_counted = |(id, peer): &(&NodeId, &PeerObservation)| {
-            !removed.contains(*id) || (is_leader_removed && peer.liveness().is_live())
-        };
-
-        let counted = || observations.iter().filter(is_counted);
-        let voters = counted().filter(|(_, peer)| peer.is_current && is_voter(peer));
-        let peers: Vec<_> = voters
-            .map(|(_, peer)| NodeFleetState {
-                committed_id: peer.report.fleet_id,
-                rank: peer.report.fleet_rank,
-                spec: peer
-                    .report
-                    .stored_revisions
-                    .get(&DocumentKind::Spec)
-                    .copied(),
-            })
-            .collect();
-        let spec = self.documents.newest(DocumentKind::Spec);
-        let inputs = FleetIdInputs {
-            local: NodeFleetState {
-                committed_id: self.documents.fleet_id(),
-                rank: Some(self.fleet_rank),
-                spec: spec.map(|spec| spec.revision_id()),
-            },
-            spec_fleet_id: self.documents.effective_fleet_id(),
-            peers: &peers,
-            member_count: 1 + counted().count() + unreached_seed_count,
-            is_in_history: |revision_id| {
-                self.documents
-                    .is_in_history(DocumentKind::Spec, revision_id)
-            },
-        };
-        inputs.decide()
     }
 
     /// Removes implausibly high terms from `observations`. Returns whether this node's own term is implausibly high
@@ -548,7 +386,7 @@ impl Membership {
             .collect();
         let has_established_peers = !terms.is_empty();
         // Include this node's own term, unless this node is new and can rely on the terms of established peers.
-        if self.roster.is_established() || !has_established_peers {
+        if self.votes() || !has_established_peers {
             terms.push(local_term);
         }
         let majority_term = terms::majority_term(terms);
@@ -588,114 +426,6 @@ impl Membership {
             let now = self.clock.now();
             if self.throttle.should_log(now, "far term", id.as_str()) {
                 tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
-            }
-        }
-    }
-
-    /// Marks this node as established if a leader has admitted it, or if it can found a fleet.
-    ///
-    /// Returns the status of the missing seeds, which count as dead members in this node's quorum. An admitted node
-    /// gets an empty status. For a node that has founded a fleet, see [`Membership::confirm_founding`].
-    fn evaluate_seeds_and_establish(
-        &mut self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        inputs: &MembershipInputs,
-    ) -> SeedStatus {
-        if self.roster.is_established() {
-            return self.confirm_founding(observations, inputs);
-        }
-        let seed_status = SeedStatus::evaluate(observations, inputs);
-        if inputs.gossip.has_admitted(&self.local_id) {
-            return self.set_establishment(Establishment::Confirmed, seed_status);
-        }
-
-        // If a fleet is already running, wait for its leader to admit this node. A majority of live seeds is not
-        // enough, because those seeds could be on the minority side of a partition.
-        let belongs_to_running_fleet = |peer: &PeerObservation| {
-            let report = &peer.report;
-            peer.liveness().is_live()
-                && !report.is_new
-                && report.stored_revisions.contains_key(&DocumentKind::Spec)
-        };
-        if observations.values().any(belongs_to_running_fleet) {
-            return seed_status;
-        }
-
-        // No fleet is running yet, so this node founds one as soon as most known nodes and seeds are live.
-        let removed = self.removed.nodes();
-        let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
-        let local_count = usize::from(!removed.contains(&self.local_id));
-        let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
-        let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        let is_majority_live = (local_count + live.count()) * 2 > known_count;
-        // `seed_shortfall` is set if too few of the seeds are live.
-        if !is_majority_live || seed_status.seed_shortfall.is_some() {
-            return seed_status;
-        }
-        self.founding_since = self.clock.now();
-        self.set_establishment(Establishment::Founding, seed_status)
-    }
-
-    /// Returns the seed status of an established node. The status is empty unless the node has just founded a fleet.
-    ///
-    /// Until the founding is confirmed, each of the node's quorums must include most of its seeds. This guards
-    /// against a partition during the founding: both sides may briefly count the same seed as live, and each side may
-    /// then found a fleet. The founding is confirmed in either of these cases:
-    ///
-    /// - A majority of the seeds is live after `confirmation_delay`, or when this node receives a user's change from
-    ///   a leader. The endpoints do not count, because discovery writes them.
-    /// - The fleet has committed a spec, or has removed a node, which may be a lost seed.
-    fn confirm_founding(
-        &mut self,
-        observations: &BTreeMap<NodeId, PeerObservation>,
-        inputs: &MembershipInputs,
-    ) -> SeedStatus {
-        if !self.roster.is_founding() {
-            return SeedStatus::default();
-        }
-        let seed_shortfall = SeedStatus::evaluate(observations, inputs).seed_shortfall;
-        let has_delay_passed = self
-            .clock
-            .now()
-            .saturating_duration_since(self.founding_since)
-            >= self.confirmation_delay;
-        let has_received_change = self.leadership.claim().is_none()
-            && self
-                .documents
-                .heads()
-                .iter()
-                .any(|(kind, _)| !kind.is_observed());
-        let is_running = self.documents.fleet_id().is_some() || !self.removed.nodes().is_empty();
-        let is_confirmed =
-            is_running || (seed_shortfall.is_none() && (has_received_change || has_delay_passed));
-        let seed_status = SeedStatus {
-            seed_shortfall,
-            founding_seeds: nodes_by_seed(&self.local_id, observations, inputs),
-            ..SeedStatus::default()
-        };
-        match is_confirmed {
-            true => self.set_establishment(Establishment::Confirmed, seed_status),
-            false => seed_status,
-        }
-    }
-
-    /// Marks this node as established, so that its quorum is computed from the stored member list.
-    ///
-    /// Returns an empty status, or the unchanged `seed_status` if the write fails.
-    fn set_establishment(
-        &mut self,
-        establishment: Establishment,
-        seed_status: SeedStatus,
-    ) -> SeedStatus {
-        match self.roster.set_establishment(establishment) {
-            Ok(()) => SeedStatus::default(),
-            Err(error) => {
-                let now = self.clock.now();
-                let message = error.to_string();
-                if self.throttle.should_log(now, "established", &message) {
-                    tracing::error!(%error, "failed to persist that this node has joined the fleet");
-                }
-                seed_status
             }
         }
     }
@@ -751,7 +481,7 @@ impl Membership {
         unreached_seed_count: usize,
         highest: Term,
     ) -> Observation {
-        let removed = self.removed.nodes();
+        let removed = &self.roll.removed;
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
         let known_count = local_count + counted.clone().count() + unreached_seed_count;
@@ -841,7 +571,8 @@ impl Membership {
             && self.withdrawal_reason().is_none();
         // A *settling* node is still discovering its peers after a start or a stall.
         report.is_settling = self.leadership.is_settling(self.clock.now());
-        report.is_new = !self.roster.is_established();
+        report.store_id = self.documents.store_id();
+        report.is_new = !self.votes();
         report.fleet_id = self.documents.fleet_id();
         report.fleet_rank = Some(self.fleet_rank);
         report.capabilities = hafleet_model::report::Capability::SUPPORTED.into();
@@ -856,7 +587,7 @@ impl Membership {
         facts: &Facts,
         highest: Term,
     ) -> View {
-        let removed = self.removed.nodes();
+        let removed = &self.roll.removed;
         let member = |(id, observation): (NodeId, PeerObservation)| {
             let is_counted = !removed.contains(&id);
             observation.into_member(is_counted)
@@ -880,6 +611,11 @@ impl Membership {
             unreached_seeds: seed_status.unreached_seeds,
             seed_shortfall: seed_status.seed_shortfall,
             founding_seeds: seed_status.founding_seeds,
+            voting: Voting {
+                roll: Arc::clone(&self.roll),
+                ready: BTreeSet::new(),
+            },
+            foreign_nodes: Vec::new(),
             leadership,
         }
     }

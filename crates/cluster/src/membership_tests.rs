@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hafleet_model::{Digest, Document, Header, Revision, RevisionId};
+use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId};
 use tempfile::TempDir;
 
 use super::*;
@@ -44,7 +44,6 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
         local_id: id("me"),
         timing: Timing::default(),
         retention: MEMBER_RETENTION,
-        parse_removed: |overrides| Some(overrides.body().split_whitespace().map(id).collect()),
     };
     let local_report = LocalReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
     let membership = Membership::new(config, store, Arc::clone(&documents), local_report, clock);
@@ -110,10 +109,12 @@ fn larger_quorum_of_a_peer_counts_unless_it_has_missed_a_removal() {
     let mut peer = peer_facts("a", 2, None);
     peer.quorum_size = Some(3);
     let inputs = inputs_with(&[peer]);
-    for (removed, defers) in [("", true), ("b", false)] {
+    let removal = r#""b":{"generation":1,"reason":"left","author":"ada","since_ms":0}"#;
+    for (removed, defers) in [("", true), (removal, false)] {
         let directory = tempfile::tempdir().unwrap();
         let (mut membership, documents) = start(&directory);
-        store_revision(&documents, DocumentKind::Overrides, removed);
+        let overrides = format!(r#"{{"version":1,"removed":{{{removed}}}}}"#);
+        store_revision(&documents, DocumentKind::Overrides, &overrides);
         let report = membership.refresh(&inputs).facts.report;
         let reason = report.unfit_reason.as_deref();
         assert_eq!(
@@ -250,6 +251,66 @@ fn rank_of_a_standalone_node_depends_on_its_seeds_and_members() {
     drop((membership, documents));
     let restarted = start(&directory).0.refresh(&inputs_with(&[]));
     assert_eq!(restarted.facts.report.fleet_rank, Some(FleetRank::Shared));
+}
+
+#[test]
+fn node_that_knows_a_fleet_id_founds_no_fleet() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    documents
+        .set_fleet_id(Some(FleetId::generate(3, 0)))
+        .unwrap();
+    let update = membership.refresh(&MembershipInputs::default());
+    assert!(update.facts.report.is_new && !update.view.has_quorum());
+
+    // Most seeds are live, but they are new themselves.
+    let directory = tempfile::tempdir().unwrap();
+    let seeds = [peer_facts("a", 2, None), peer_facts("b", 101, None)].map(|mut seed| {
+        let report = Arc::make_mut(&mut seed.report);
+        (report.is_new, report.fleet_id) = (true, Some(FleetId::generate(3, 0)));
+        seed
+    });
+    let update = start(&directory).0.refresh(&inputs_with(&seeds));
+    assert!(update.facts.report.is_new && !update.view.has_quorum());
+}
+
+#[test]
+fn member_of_a_fleet_never_yields_to_a_larger_fleet() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    documents
+        .set_fleet_id(Some(FleetId::generate(2, 0)))
+        .unwrap();
+    let peers =
+        [("a", 9, 2), ("x", 2, 3), ("y", 3, 3), ("z", 4, 3)].map(|(name, last_octet, size)| {
+            let mut peer = peer_facts(name, last_octet, (name == "x").then_some(Term(7)));
+            Arc::make_mut(&mut peer.report).fleet_id = Some(FleetId::generate(size, 0));
+            peer
+        });
+    let view = membership.refresh(&inputs_with(&peers)).view;
+    assert!(membership.pending_switch.is_none());
+    assert_eq!(view.foreign_nodes, ["x", "y", "z"].map(id));
+    assert_eq!((view.members.len(), view.leadership.leader), (2, None));
+}
+
+#[test]
+fn joining_machine_sets_aside_documents_that_would_replace_the_fleets() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut membership, documents) = start(&directory);
+    store_revision(&documents, DocumentKind::Blocks, "own blocks");
+    let peers = [
+        peer_facts("a", 2, None),
+        peer_facts("b", 101, None),
+        peer_facts("c", 102, None),
+    ];
+    let peers = peers.map(|mut peer| {
+        Arc::make_mut(&mut peer.report).fleet_id = Some(FleetId::generate(3, 0));
+        peer
+    });
+    membership.refresh(&inputs_with(&peers));
+    assert_eq!(documents.fleet_id(), Some(FleetId::generate(3, 0)));
+    assert_eq!(documents.newest(DocumentKind::Blocks), None);
+    assert_eq!(documents.conflicts(DocumentKind::Blocks).len(), 1);
 }
 
 #[test]

@@ -32,6 +32,8 @@ fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
         unreached_seeds: unreached_seeds.iter().map(ToString::to_string).collect(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: crate::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus::from_role(&undecided, &id("new"), hafleet_model::Term(0)),
     }
 }

@@ -1,6 +1,6 @@
 //! The fleet's member list, which merges the nodes that gossip reports with the members persisted in the store.
 //!
-//! A dead node stays a member, and counts towards the size of the quorum, until the overrides list it as *removed*.
+//! A dead node stays a member until the overrides list it as *removed*.
 //!
 //! - A *link* is this node's connection to a peer.
 //! - A peer is *alive* if gossip's failure detector says so.
@@ -13,11 +13,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::NodeReport;
-use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
+use hafleet_model::{FleetId, NodeId, Term};
 
 use crate::clock::Clock;
-use crate::config::RemovedNodesParser;
-use crate::documents::Documents;
+use crate::documents::fleet_ids_differ;
 use crate::facts::Facts;
 use crate::links::LinkStatus;
 use crate::storage::{Establishment, Storage};
@@ -168,6 +167,11 @@ impl Roster {
         self.is_trusted() && self.establishment != Establishment::New
     }
 
+    /// Returns whether this node has never been established.
+    pub(crate) fn is_new(&self) -> bool {
+        self.establishment == Establishment::New
+    }
+
     fn is_trusted(&self) -> bool {
         !self.is_expired || self.is_confirmed
     }
@@ -226,6 +230,37 @@ impl Roster {
             !removed.contains(id) || observation.liveness().is_live()
         };
         stored.chain(gossiped).filter(is_included).collect()
+    }
+
+    /// Takes the peers of other fleets out of `observations`, and returns them. A member whose name now belongs to such
+    /// a peer remains, as a dead member.
+    pub(crate) fn split_off_foreign(
+        &self,
+        observations: &mut BTreeMap<NodeId, PeerObservation>,
+        fleet_id: Option<FleetId>,
+        removed: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> BTreeMap<NodeId, PeerObservation> {
+        let is_foreign = |report: &NodeReport| fleet_ids_differ(fleet_id, report.fleet_id);
+        let foreign: BTreeMap<_, _> = observations
+            .extract_if(.., |_, peer| is_foreign(&peer.report))
+            .collect();
+        for id in foreign.keys().filter(|id| !removed.contains(*id)) {
+            if let Some(member) = self.stored_members.get(id)
+                && !is_foreign(&member.report)
+            {
+                let observation = self.observe_stored_member(id, member, &HashMap::new(), now);
+                observations.insert(id.clone(), observation);
+            }
+        }
+        foreign
+    }
+
+    /// Returns the stored members that had no fleet ID when they were last seen.
+    pub(crate) fn members_without_fleet_id(&self) -> BTreeSet<NodeId> {
+        let members = self.stored_members.iter();
+        let members = members.filter(|(_, member)| member.report.fleet_id.is_none());
+        members.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the observation of a member that gossip does not know. The observation uses the member's stored report.
@@ -325,6 +360,7 @@ impl Roster {
             let is_up_to_date = self.stored_members.get(id).is_some_and(|known| {
                 known.report.address == observation.report.address
                     && known.report.generation == observation.report.generation
+                    && known.report.store_id == observation.report.store_id
                     && known.report.fleet_id == observation.report.fleet_id
                     && !is_old(known.last_seen_ms, LAST_SEEN_PERSIST_INTERVAL)
             });
@@ -394,183 +430,4 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
         .chain(revisions.map(|revision_id| revision_id.revision.term))
         .max()
         .unwrap_or_default()
-}
-
-/// The nodes that the fleet has removed, according to the newest overrides.
-///
-/// If a revision of the overrides cannot be parsed, the previous set stays in effect. This is the safe choice, because
-/// wrongly treating a node as removed would shrink the quorum.
-#[derive(Debug)]
-pub(crate) struct RemovedNodes {
-    documents: Arc<Documents>,
-    parse: RemovedNodesParser,
-    parsed_revision: Option<RevisionId>,
-    last_removal: Option<RevisionId>,
-    nodes: BTreeSet<NodeId>,
-}
-
-impl RemovedNodes {
-    pub(crate) fn new(documents: Arc<Documents>, parse: RemovedNodesParser) -> Self {
-        Self {
-            documents,
-            parse,
-            parsed_revision: None,
-            last_removal: None,
-            nodes: BTreeSet::new(),
-        }
-    }
-
-    pub(crate) fn refresh(&mut self) {
-        let Some(document) = self.documents.newest(DocumentKind::Overrides) else {
-            // The overrides disappear only when this node switches fleets.
-            if self.parsed_revision.take().is_some() {
-                self.nodes.clear();
-                self.last_removal = None;
-            }
-            return;
-        };
-        if self.parsed_revision == Some(document.revision_id()) {
-            return;
-        }
-        self.parsed_revision = Some(document.revision_id());
-        if let Some(nodes) = (self.parse)(&document) {
-            if !nodes.is_subset(&self.nodes) {
-                self.last_removal = self.parsed_revision;
-            }
-            self.nodes = nodes;
-        }
-    }
-
-    /// Returns the revision of the overrides from which this agent last learned of a removal.
-    pub(crate) fn last_removal(&self) -> Option<RevisionId> {
-        self.last_removal
-    }
-
-    pub(crate) fn nodes(&self) -> &BTreeSet<NodeId> {
-        &self.nodes
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::now_ms;
-    use crate::facts;
-    use crate::store::Store;
-
-    const RETENTION: Duration = Duration::from_secs(3600);
-
-    fn load(store: &Arc<Store>) -> Roster {
-        Roster::load(
-            Arc::clone(store) as _,
-            Clock::system(),
-            RETENTION,
-            Duration::from_secs(1),
-        )
-        .unwrap()
-    }
-
-    /// Stores the member `a`, replacing any earlier entry.
-    fn store_member(store: &Store, last_seen_ago: Duration) {
-        let id = NodeId::new("a").unwrap();
-        let member = KnownMember {
-            report: facts::blank_report(id, 1, "10.0.0.1:1".parse().unwrap()),
-            last_seen_ms: now_ms() - i64::try_from(last_seen_ago.as_millis()).unwrap(),
-        };
-        store.update_members(&[member], &[]).unwrap();
-    }
-
-    #[test]
-    fn members_expire_only_after_removal() {
-        let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().join("state.redb")).unwrap();
-        store_member(&store, RETENTION * 2);
-        let mut roster = load(&store);
-        let a = NodeId::new("a").unwrap();
-        let is_observed = |roster: &Roster, removed: &BTreeSet<NodeId>| {
-            let observations = roster.observe(
-                &GossipState::default(),
-                &HashMap::new(),
-                removed,
-                Instant::now(),
-            );
-            observations.contains_key(&a)
-        };
-        // The member has not been seen for longer than `RETENTION`, but is kept because it has not been removed.
-        let none_removed = BTreeSet::new();
-        roster.persist(&BTreeMap::new(), &none_removed).unwrap();
-        assert!(is_observed(&roster, &none_removed) && is_observed(&load(&store), &none_removed));
-        let removed = BTreeSet::from([a.clone()]);
-        assert!(
-            !is_observed(&roster, &removed),
-            "a removed node is hidden unless it is live"
-        );
-        assert!(
-            !roster.addresses().is_empty(),
-            "the address is retained in case the node returns"
-        );
-        roster.persist(&BTreeMap::new(), &removed).unwrap();
-        assert!(load(&store).is_expired, "an empty list would be trusted");
-        // Once the list is trusted, the removed member is deleted, because its retention period has already passed.
-        roster.set_establishment(Establishment::Confirmed).unwrap();
-        roster.persist(&BTreeMap::new(), &removed).unwrap();
-        assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
-    }
-
-    #[test]
-    fn expired_member_list_makes_the_node_unestablished() {
-        let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().join("state.redb")).unwrap();
-        assert!(!load(&store).is_established());
-        load(&store)
-            .set_establishment(Establishment::Confirmed)
-            .unwrap();
-        // An empty member list is never expired.
-        assert!(load(&store).is_established(), "a single node is a fleet");
-        store_member(&store, RETENTION / 2);
-        assert!(load(&store).is_established());
-        store_member(&store, RETENTION * 2);
-        let mut roster = load(&store);
-        assert!(!roster.is_established());
-        roster.confirm_members(&BTreeMap::new(), false);
-        assert!(!roster.is_established(), "no peer has confirmed the list");
-        let (gossip, links) = (GossipState::default(), HashMap::new());
-        let mut peers = roster.observe(&gossip, &links, &BTreeSet::new(), Instant::now());
-        for peer in peers.values_mut() {
-            (peer.is_current, peer.is_alive_in_gossip) = (true, true);
-        }
-        for is_removed in [false, true] {
-            roster.confirm_members(&peers, is_removed);
-            assert_eq!(roster.is_established(), !is_removed);
-        }
-    }
-
-    #[test]
-    fn lowest_id_wins_among_the_highest_claims() {
-        let mut gossip_state = GossipState::default();
-        for (id, term) in [("a", 1), ("b", 2), ("c", 2)] {
-            let id = NodeId::new(id).unwrap();
-            let report = NodeReport {
-                claim: Some(Term(term)),
-                ..facts::blank_report(id, 1, "10.0.0.1:1".parse().unwrap())
-            };
-            gossip_state.add(GossipNode {
-                facts: Arc::new(Facts {
-                    report: Arc::new(report),
-                    has_left: false,
-                    conflict_digests: BTreeMap::new(),
-                    gone: BTreeMap::new(),
-                    admitted: BTreeSet::new(),
-                    successor: None,
-                    quorum_size: None,
-                }),
-                is_alive: true,
-                has_recent_heartbeat: true,
-                may_have_exited: false,
-                is_expiring: false,
-            });
-        }
-        let (leader, term) = gossip_state.leader().unwrap();
-        assert_eq!((leader.as_str(), term), ("b", Term(2)));
-    }
 }

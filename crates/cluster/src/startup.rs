@@ -233,7 +233,6 @@ impl Components {
             local_id: config.node_id.clone(),
             timing: config.timing,
             retention: config.member_retention,
-            parse_removed: config.parse_removed,
         };
         let (store, documents) = (Arc::clone(&self.store), Arc::clone(&self.documents));
         let local_report = Arc::clone(local_report);
@@ -302,7 +301,8 @@ impl Components {
             links: Arc::clone(&self.links),
             view,
             push_timeout: config.timing.push_timeout,
-            prepared_terms: Default::default(),
+            prepared: Default::default(),
+            voter_task: Default::default(),
             catch_up: Default::default(),
             acknowledged: Default::default(),
             pushes: Arc::clone(&self.pushes),

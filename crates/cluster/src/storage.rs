@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, StoreError};
@@ -49,6 +50,11 @@ pub trait Storage: Debug + Send + Sync + 'static {
 
     /// Ensures that the next run's generation exceeds `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError>;
+
+    /// Returns the store's ID, which the first run assigns. Returns `None` if 0.5.0 has used the store since.
+    fn store_id(&self) -> Result<Option<StoreId>, StoreError>;
+
+    fn assign_store_id(&self) -> Result<StoreId, StoreError>;
 
     fn establishment(&self) -> Result<Establishment, StoreError>;
 
@@ -163,6 +169,14 @@ impl Storage for Store {
 
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         Self::raise_generation(self, generation)
+    }
+
+    fn store_id(&self) -> Result<Option<StoreId>, StoreError> {
+        Self::store_id(self)
+    }
+
+    fn assign_store_id(&self) -> Result<StoreId, StoreError> {
+        Self::assign_store_id(self)
     }
 
     fn establishment(&self) -> Result<Establishment, StoreError> {

@@ -3,12 +3,8 @@
 //! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 //!
-//! A node's *seeds* are the peer addresses in its `agent.toml`.
-//!
-//! Each member is either *new* or *admitted*. A node starts as new. It becomes admitted when it founds a fleet together
-//! with most of its seeds, or when a leader admits it.
+//! A node's *seeds* are the peer addresses in its `agent.toml`. The module `voters` decides which members are a quorum.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +18,7 @@ use crate::absent_node::AbsentNode;
 use crate::clock;
 use crate::documents::{Documents, fleet_ids_differ};
 use crate::leadership::{ElectionPeer, Presence, Role};
+use crate::voters::Voting;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkState {
@@ -85,7 +82,7 @@ pub struct Member {
     pub link: Option<LinkState>,
     /// A digest of the conflict IDs for each document that has conflicts.
     pub conflict_digests: BTreeMap<DocumentKind, Digest>,
-    /// Whether the member counts towards the quorum. `false` if the node was removed from the fleet and not readmitted.
+    /// `false` if the node was removed from the fleet and not readmitted. [`View::votes`] says whether it votes.
     pub is_counted: bool,
 }
 
@@ -143,6 +140,9 @@ pub struct View {
     pub seed_shortfall: Option<SeedShortfall>,
     /// The nodes at each seed. Empty unless this node has just founded a fleet.
     pub founding_seeds: Vec<Vec<NodeId>>,
+    pub voting: Voting,
+    /// The live nodes of other fleets that gossip reports. They are not members.
+    pub foreign_nodes: Vec<NodeId>,
     pub leadership: LeadershipStatus,
 }
 
@@ -170,112 +170,39 @@ impl View {
         self.members.iter().find(|member| member.is_self)
     }
 
-    fn counted(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn counted(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_counted)
     }
 
-    /// Returns the number of live members that count towards the quorum.
+    /// Returns the number of live members, except removed nodes.
     pub fn live_count(&self) -> usize {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.count()
     }
 
-    /// Returns the fleet size used for the quorum: the members that count towards it, plus the unreached seeds.
-    pub fn known_count(&self) -> usize {
+    /// Returns the number of members, except removed nodes, plus the unreached seeds.
+    pub fn member_count(&self) -> usize {
         self.counted().count() + self.unreached_seeds.len()
     }
 
-    /// Returns whether a majority of the fleet is live. [`Self::is_quorum`] has further conditions.
-    fn are_most_live(&self) -> bool {
-        self.live_count() * 2 > self.known_count()
+    /// Returns whether a majority of the fleet is live, which need not be a quorum.
+    pub(crate) fn are_most_live(&self) -> bool {
+        self.live_count() * 2 > self.member_count()
     }
 
-    /// Returns whether `nodes` form a quorum. Duplicates and nodes that are not members are ignored.
-    pub fn forms_quorum<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
-        let nodes: BTreeSet<_> = nodes.into_iter().collect();
-        self.is_quorum(|member| nodes.contains(&member.report.id))
-    }
-
-    /// Returns whether the selected members form a quorum. All of these conditions must hold:
-    ///
-    /// 1. There is no [`SeedShortfall`], and the selected members represent most of the [`Self::founding_seeds`].
-    /// 2. The selected members are a majority of all members.
-    /// 3. They include a majority of the admitted members, or exactly half of them with the *tie-breaker*, which is the
-    ///    admitted member with the lowest ID.
-    ///
-    /// Condition 3 matters if new nodes join during a partition. Neither side knows of the other side's new nodes, so
-    /// both sides may meet condition 2. Only one side can meet condition 3.
-    fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
-        let selected = self.counted().filter(|member| is_selected(member)).count();
-        let (selected_admitted, admitted) = self.count_admitted(&is_selected);
-        let has_enough_admitted = match (selected_admitted * 2).cmp(&admitted) {
-            Ordering::Greater => true,
-            // A fleet that is still forming has no admitted members.
-            Ordering::Equal => self.tie_breaker().is_none_or(&is_selected),
-            Ordering::Less => false,
-        };
-        self.has_enough_seeds(is_selected)
-            && selected * 2 > self.known_count()
-            && has_enough_admitted
-    }
-
-    fn has_enough_seeds(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
-        let seeds = &self.founding_seeds;
-        let is_selected_id = |id: &NodeId| self.member(id).is_some_and(&is_selected);
-        let selected = seeds.iter().filter(|ids| ids.iter().any(is_selected_id));
-        self.seed_shortfall.is_none() && (seeds.is_empty() || selected.count() * 2 > seeds.len())
-    }
-
-    /// Returns the admitted members. A dead member counts as admitted even if its last report says that it is new,
-    /// because that report may be outdated.
-    fn admitted(&self) -> impl Iterator<Item = &Member> {
-        let is_joining = |member: &Member| member.report.is_new && member.liveness.is_live();
-        self.counted().filter(move |member| !is_joining(member))
-    }
-
-    fn tie_breaker(&self) -> Option<&Member> {
-        self.admitted().min_by_key(|member| &member.report.id)
-    }
-
-    /// Counts the admitted members, as `(selected, total)`.
-    fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
-        let selected = self.admitted().filter(|member| is_selected(member));
-        (selected.count(), self.admitted().count())
-    }
-
-    /// Returns whether `nodes` includes every member that counts for the quorum. Returns `false` while seeds are
+    /// Returns whether `nodes` includes every member and voter. Returns `false` while seeds are
     /// missing, because they may be members that this node does not know.
     pub fn includes_all_members(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let mut counted = self.counted();
         self.unreached_seeds.is_empty()
             && self.seed_shortfall.is_none()
             && counted.all(|member| nodes.contains(&member.report.id))
+            && self.lost_seats().into_iter().all(|id| nodes.contains(id))
     }
 
-    pub fn has_quorum(&self) -> bool {
-        self.is_quorum(|member| member.liveness.is_live())
-    }
-
-    /// Returns whether a majority is live, but there is no quorum because too few admitted members are live.
+    /// Returns whether a majority is live, but there is no quorum because too few of them vote.
     pub fn lacks_established_quorum(&self) -> bool {
         self.seed_shortfall.is_none() && self.are_most_live() && !self.has_quorum()
-    }
-
-    /// Returns the `(live, total)` node counts that explain a missing quorum.
-    ///
-    /// Normally these count the whole fleet. The quorum can also be missing although most of the fleet is live, because
-    /// too few seeds or too few admitted members are live. The counts then refer to that group.
-    pub fn quorum_counts(&self) -> (usize, usize) {
-        match &self.seed_shortfall {
-            Some(shortfall) if self.are_most_live() => (
-                shortfall.total - shortfall.unreachable.len(),
-                shortfall.total,
-            ),
-            None if self.lacks_established_quorum() => {
-                self.count_admitted(|member| member.liveness.is_live())
-            }
-            _ => (self.live_count(), self.known_count()),
-        }
     }
 
     /// Returns whether `member` belongs to a different fleet. `local_fleet_id` is the ID in this node's documents.
@@ -318,7 +245,7 @@ impl View {
         if member_fleet_id < Some(FleetId::generate(at_risk().count(), 0)) {
             opposing_count += at_risk().filter(|other| !other.liveness.is_live()).count();
         }
-        opposing_count * 2 > self.known_count() && live_without_id().any(has_spec)
+        opposing_count * 2 > self.member_count() && live_without_id().any(has_spec)
     }
 
     fn most_common_live_fleet_id(&self) -> Option<(FleetId, usize)> {
@@ -344,7 +271,7 @@ impl View {
         self.has_quorum() && members.all(|member| member.report.fleet_id.is_none())
     }
 
-    /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.
+    /// Returns the members that are not live, and the voters that are missing. `now_ms` is the Unix time.
     pub fn absent(&self, now_ms: i64) -> Vec<AbsentNode> {
         let dead = self.counted().filter_map(|member| {
             let Liveness::Dead { reason } = &member.liveness else {
@@ -364,7 +291,7 @@ impl View {
             reason: "a seed that this node has never reached".to_owned(),
             last_seen_ago: None,
         });
-        let mut absent: Vec<_> = dead.chain(unreached).collect();
+        let mut absent: Vec<_> = dead.chain(self.absent_voters()).chain(unreached).collect();
 
         // A seed that was reached and then died is usually in `absent` already, as a dead member. Also list it as a
         // seed if most members are live, because the seed shortfall is then the only reason for the missing quorum.
@@ -553,229 +480,28 @@ impl PeerObservation {
     }
 }
 
-/// Returns, for each document, the live peers grouped by their newest revision of that document. Revisions of other
-/// fleets are excluded.
-pub(crate) fn held_by_peers(
-    view: &View,
+/// Returns the live peers, grouped by their newest revision of `kind`. Revisions of other fleets are excluded.
+pub(crate) fn held_by_peers<'v>(
+    view: &'v View,
     documents: &Documents,
-) -> BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> {
+    kind: DocumentKind,
+) -> BTreeMap<RevisionId, Vec<&'v NodeId>> {
     let local_fleet_id = documents.effective_fleet_id();
-    let mut holders: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
+    let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for member in view.live_peers() {
-        let fleet_id = member.report.fleet_id;
-        if view.is_foreign(local_fleet_id, member) {
+        let Some(revision_id) = member.report.stored_revisions.get(&kind) else {
             continue;
-        }
-        for (kind, revision_id) in &member.report.stored_revisions {
-            // A peer without a fleet ID may still hold a revision that this node knows to be another fleet's.
-            if fleet_id.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
-                continue;
-            }
+        };
+        // A peer without a fleet ID may still hold a revision that this node knows to be another fleet's.
+        let is_foreign = view.is_foreign(local_fleet_id, member)
+            || (member.report.fleet_id.is_none()
+                && documents.is_foreign_conflict(kind, *revision_id));
+        if !is_foreign {
             holders
-                .entry(*kind)
-                .or_default()
                 .entry(*revision_id)
                 .or_default()
-                .push(member.report.id.clone());
+                .push(&member.report.id);
         }
     }
     holders
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn observation(link: LinkState) -> PeerObservation {
-        PeerObservation {
-            report: Arc::new(crate::facts::blank_report(
-                NodeId::new("a").unwrap(),
-                1,
-                "127.0.0.1:1".parse().unwrap(),
-            )),
-            is_current: true,
-            is_alive_in_gossip: true,
-            has_recent_heartbeat: true,
-            may_have_exited: false,
-            has_left: false,
-            successor: None,
-            quorum_size: None,
-            is_refusal_outweighed: false,
-            link: Some(link),
-            conflict_digests: BTreeMap::new(),
-            last_seen_ms: 0,
-        }
-    }
-
-    #[test]
-    fn refused_connection_overrides_gossip_unless_outweighed() {
-        let now = Instant::now();
-        let gone = observation(LinkState::Refused { since: now });
-        assert_eq!(gone.presence(), Presence::Gone);
-        assert!(!gone.liveness().is_live());
-        // The exception: refusals have lasted longer than gossip needs to detect an exit, so gossip is trusted.
-        let alive = PeerObservation {
-            is_refusal_outweighed: true,
-            ..gone
-        };
-        assert_eq!(alive.presence(), Presence::Live);
-        assert!(matches!(alive.liveness(), Liveness::Suspect { .. }));
-    }
-
-    #[test]
-    fn open_connection_overrides_missing_heartbeats() {
-        let connected = PeerObservation {
-            is_alive_in_gossip: false,
-            ..observation(LinkState::Connected)
-        };
-        assert_eq!(connected.presence(), Presence::Live);
-    }
-
-    #[test]
-    fn report_of_a_returning_peer_attracts_no_clients() {
-        let reach = |is_heard| {
-            let peer = PeerObservation {
-                is_alive_in_gossip: false,
-                has_recent_heartbeat: is_heard,
-                ..observation(LinkState::Connected)
-            };
-            peer.into_member(true).report.server_reach.clone()
-        };
-        assert_eq!(reach(false), ServerReach::Pending);
-        assert_eq!(reach(true), ServerReach::Adequate);
-
-        // After a fast restart, gossip still considers the old generation alive.
-        let restarted = PeerObservation {
-            may_have_exited: true,
-            ..observation(LinkState::Connected)
-        };
-        let report = restarted.into_member(true).report;
-        assert_eq!(report.server_reach, ServerReach::Pending);
-    }
-
-    #[test]
-    fn unreachable_peer_alive_in_gossip_is_suspect() {
-        let now = Instant::now();
-        let suspect = observation(LinkState::Unreachable {
-            since: now,
-            reason: "no answer".into(),
-            rejected_by: None,
-        });
-        assert_eq!(suspect.liveness().to_string(), "suspect: no answer");
-        assert!(suspect.liveness().is_live());
-        let dead = PeerObservation {
-            is_alive_in_gossip: false,
-            ..suspect
-        };
-        assert!(!dead.liveness().is_live());
-    }
-
-    #[test]
-    fn announced_shutdown_overrides_other_evidence() {
-        let left = PeerObservation {
-            has_left: true,
-            ..observation(LinkState::Connected)
-        };
-        assert_eq!(left.presence(), Presence::Gone);
-    }
-
-    #[test]
-    fn removed_members_do_not_count_towards_quorum() {
-        let member = |name: &str, is_counted| {
-            let mut member = observation(LinkState::Connected).into_member(is_counted);
-            Arc::make_mut(&mut member.report).id = NodeId::new(name).unwrap();
-            member
-        };
-        let id = |name: &str| NodeId::new(name).unwrap();
-        let (counted, removed) = (true, false);
-        let view = View {
-            members: vec![
-                member("a", counted),
-                member("b", counted),
-                member("c", removed),
-            ],
-            unreached_seeds: Vec::new(),
-            seed_shortfall: None,
-            founding_seeds: Vec::new(),
-            leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id("a"), Term(1)),
-        };
-        assert_eq!((view.known_count(), view.live_count()), (2, 2));
-        assert!(view.forms_quorum(&[id("a"), id("b")]));
-        assert!(!view.forms_quorum(&[id("a"), id("c"), id("a")]));
-        assert!(view.has_quorum());
-    }
-
-    /// Returns a view of live admitted members, live new nodes and dead members, with one letter per node.
-    fn view_of(admitted: &str, new: &str, dead: &str) -> View {
-        let names = admitted.chars().chain(new.chars()).chain(dead.chars());
-        let members = names.map(|name| {
-            let mut peer = observation(LinkState::Connected);
-            peer.has_left = dead.contains(name);
-            let report = Arc::make_mut(&mut peer.report);
-            report.id = NodeId::new(name.to_string()).unwrap();
-            report.is_new = new.contains(name);
-            peer.into_member(true)
-        });
-        let local_id = NodeId::new("a").unwrap();
-        View {
-            members: members.collect(),
-            unreached_seeds: Vec::new(),
-            seed_shortfall: None,
-            founding_seeds: Vec::new(),
-            leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &local_id, Term(1)),
-        }
-    }
-
-    #[test]
-    fn half_of_the_admitted_members_needs_the_tie_breaker() {
-        for (admitted, new, dead, has_quorum) in [
-            // The two sides of a two-node fleet. The ID of a new node is irrelevant.
-            ("b", "x", "c", true),
-            ("c", "a", "b", false),
-            // The two sides of a four-node fleet.
-            ("ad", "x", "bc", true),
-            ("bc", "y", "ad", false),
-            // The tie-breaker does not replace a majority, and a majority does not need it.
-            ("a", "", "b", false),
-            ("bcd", "", "a", true),
-            // The tie-breaker was replaced under the same name.
-            ("b", "a", "", true),
-            // The fleet is still forming.
-            ("", "ab", "", true),
-        ] {
-            let view = view_of(admitted, new, dead);
-            assert_eq!(view.has_quorum(), has_quorum, "{admitted}/{new}/{dead}");
-        }
-        assert_eq!(view_of("c", "a", "b").quorum_counts(), (1, 2));
-    }
-
-    #[test]
-    fn leadership_claim_from_the_stored_member_list_is_ignored() {
-        let mut stored = observation(LinkState::Connecting);
-        Arc::make_mut(&mut stored.report).claim = Some(Term(7));
-        assert_eq!(stored.election_peer().claim, Some(Term(7)));
-        stored.is_current = false;
-        assert_eq!(stored.election_peer().claim, None);
-    }
-
-    #[test]
-    fn unreachable_since_needs_an_unreachable_link_and_a_current_report() {
-        let since = Instant::now();
-        let broken = observation(LinkState::Unreachable {
-            since,
-            reason: "no answer".into(),
-            rejected_by: None,
-        });
-        assert_eq!(broken.election_peer().unreachable_since, Some(since));
-        let stored = PeerObservation {
-            is_current: false,
-            ..broken
-        };
-        assert_eq!(stored.election_peer().unreachable_since, None);
-        let refused = observation(LinkState::Refused { since });
-        assert_eq!(refused.election_peer().unreachable_since, None);
-        let connected = observation(LinkState::Connected);
-        assert!(connected.is_connected());
-        assert_eq!(connected.election_peer().unreachable_since, None);
-    }
 }

@@ -165,6 +165,8 @@ mod tests {
             unreached_seeds: vec!["n5".to_owned()],
             seed_shortfall: None,
             founding_seeds: Vec::new(),
+            voting: hafleet_cluster::Voting::default(),
+            foreign_nodes: Vec::new(),
             leadership: LeadershipStatus {
                 role: Role::Undecided {
                     reason: "it has just started",

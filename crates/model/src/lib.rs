@@ -39,6 +39,7 @@ pub mod secrets;
 pub mod spec;
 pub mod text;
 mod user_agent;
+pub mod voters;
 pub mod watch;
 
 pub use address_policy::{AddressVerdict, AgentPorts};

@@ -20,6 +20,7 @@ use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 use crate::name::NodeId;
 use crate::revision::{Digest, RevisionId};
 use crate::rollout::{Promotion, RollbackRecord, Rollout};
+use crate::voters::Voters;
 use crate::watch::Watches;
 
 pub use crate::maintenance::{Maintenance, MaintenancePlan, MaintenanceRules, MaintenanceTarget};
@@ -167,7 +168,7 @@ impl RemovalReason {
     }
 }
 
-/// The record of a removed node. The node does not count toward the quorum unless the leader readmits it.
+/// The record of a removed node. The leader takes the node's vote, and readmits the node if it returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The node's last known generation. A node that left is readmitted once it starts a newer generation.
@@ -198,6 +199,8 @@ pub struct Overrides {
     pub maintenance: BTreeMap<MaintenanceTarget, Maintenance>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub removed: BTreeMap<NodeId, Removal>,
+    #[serde(skip_serializing_if = "Voters::is_inferred")]
+    pub voters: Voters,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dismissed: Vec<Dismissal>,
     /// Set when the fleet is restored from a backup. While on hold, the fleet must not manage its DNS records, floating

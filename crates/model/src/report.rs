@@ -22,6 +22,7 @@ use crate::fleet_id::{FleetId, FleetRank};
 use crate::name::NodeId;
 use crate::revision::{Digest, Revision, RevisionId, Term};
 use crate::spec::NodeAddress;
+use crate::voters::StoreId;
 
 crate::serde_as_text!(InstanceName);
 
@@ -75,10 +76,10 @@ pub struct NodeReport {
     /// stall. Until the node has settled, it does not try to replace a missing leader.
     #[serde(default)]
     pub is_settling: bool,
-    /// Whether the node has yet to be confirmed as a member. A new node leads only if no other node can.
-    ///
-    /// A node is confirmed when it reaches a majority of its configured seeds. It is also confirmed when a leader that
-    /// is not new itself counts the node in a quorum.
+    /// `None` if the node follows the quorum rules of 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_id: Option<StoreId>,
+    /// Whether the node does not vote yet. A new node leads only if no other node can.
     #[serde(default)]
     pub is_new: bool,
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.

@@ -9,12 +9,13 @@
 //!   that it wrote in that fleet.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use hafleet_cluster::WriteReceipt;
 use hafleet_cluster::machines::{Documents, is_far_above};
 use hafleet_model::{DocumentKind, RevisionId, Term};
 
-use crate::node::{KINDS, NodeProcess};
+use crate::node::{KINDS, MEMBERS_WRITE_ID, NodeProcess};
 use crate::plan::{Millis, Plan};
 use crate::rollout_checker::RolloutChecker;
 use crate::world::{WriteCounts, revoked_node};
@@ -37,6 +38,7 @@ struct AcknowledgedWrite {
     kind: DocumentKind,
     revision_id: RevisionId,
     is_committed: bool,
+    changes_members: bool,
 }
 
 /// Remembers earlier states of a simulation, and checks each new state against them. In the maps and sets, a `usize`
@@ -45,6 +47,8 @@ struct AcknowledgedWrite {
 pub(crate) struct InvariantChecker {
     /// Whether the plan has forced writes. A forced write may turn committed revisions into conflicts.
     has_forced_write: bool,
+    /// Whether the plan wipes disks, which may have the only copy of an uncommitted revision or an old body.
+    has_lost_disks: bool,
     /// Each node's durable term at its last check.
     terms: BTreeMap<usize, Term>,
     /// The highest plausible term that any node has stored.
@@ -75,6 +79,7 @@ impl InvariantChecker {
     pub(crate) fn new(plan: &Plan) -> Self {
         Self {
             has_forced_write: plan.has_forced_write(),
+            has_lost_disks: plan.has_lost_disks(),
             has_rollouts: plan.has_rollouts(),
             rollouts: RolloutChecker::new(plan.faults_end_at),
             ..Self::default()
@@ -82,11 +87,31 @@ impl InvariantChecker {
     }
 
     pub(crate) fn write_counts(&self) -> WriteCounts {
-        let committed = self.acknowledged.iter().filter(|write| write.is_committed);
+        let writes = self
+            .acknowledged
+            .iter()
+            .filter(|write| !write.changes_members);
         WriteCounts {
-            acknowledged: self.acknowledged.len(),
-            committed: committed.count(),
+            acknowledged: writes.clone().count(),
+            committed: writes.filter(|write| write.is_committed).count(),
         }
+    }
+
+    /// Returns whether each committed revision is in the history of one of these nodes.
+    pub(crate) fn are_commits_stored(&self, nodes: &[Arc<Documents>]) -> bool {
+        let mut committed = self.acknowledged.iter().filter(|write| write.is_committed);
+        committed.all(|write| {
+            nodes
+                .iter()
+                .any(|node| node.is_in_history(write.kind, write.revision_id))
+        })
+    }
+
+    pub(crate) fn forget_disk(&mut self, node: usize) {
+        self.terms.remove(&node);
+        self.claims.remove(&node);
+        self.generations.remove(&node);
+        self.stored_revisions.retain(|(other, _), _| *other != node);
     }
 
     /// Exempts `node` from I12 (a forged term is never stored), because the plan deliberately stores such a term on it.
@@ -302,6 +327,7 @@ impl InvariantChecker {
             kind,
             revision_id,
             is_committed: receipt.committed,
+            changes_members: write_id == MEMBERS_WRITE_ID,
         });
         Ok(())
     }
@@ -346,7 +372,7 @@ impl InvariantChecker {
             let lineage = lineage(&process.documents, kind);
             for write in self.acknowledged.iter().filter(|write| write.kind == kind) {
                 let revision_id = write.revision_id;
-                if !stored.contains(&revision_id) {
+                if !stored.contains(&revision_id) && !self.has_lost_disks {
                     let message = format!(
                         "{kind} {revision_id} was acknowledged, but {} has lost it",
                         process.id

@@ -19,6 +19,7 @@ use hafleet_cluster::machines::{
     Establishment, HistoryRecord, KnownMember, Promises, Storage, StoreChange,
 };
 use hafleet_cluster::{Conflict, ConflictReason, StoreError};
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Document, DocumentKind, FleetId, Header, NodeId, RevisionId, Term};
 use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
@@ -54,6 +55,7 @@ struct DiskContent {
     owner: Option<NodeId>,
     /// The ID of the agent's latest run, which increases at each start.
     generation: u64,
+    store_id: Option<StoreId>,
     /// The highest leadership term that the node has seen.
     term: Term,
     /// The node's latest promise. In this term, the node accepts writes only from this leader.
@@ -109,6 +111,21 @@ impl MemoryStorage {
     /// Returns the whole content as a string, for comparing and hashing disks.
     pub fn dump(&self) -> String {
         format!("{:?}", self.state.lock().content)
+    }
+
+    /// Empties the disk. The agent then restores `fleet_id` from its record. Keeping the store's ID is a deliberate bug.
+    pub fn wipe(&self, fleet_id: Option<FleetId>, keeps_store_id: bool) {
+        let content = &mut self.state.lock().content;
+        *content = DiskContent {
+            fleet_id,
+            store_id: content.store_id.filter(|_| keeps_store_id),
+            ..DiskContent::default()
+        };
+    }
+
+    /// Has the effect of a run of 0.5.0.
+    pub(crate) fn invalidate_store_id(&self) {
+        self.state.lock().content.store_id = None;
     }
 
     pub fn set_faults(&self, faults: DiskFaults) {
@@ -320,16 +337,27 @@ impl Storage for MemoryStorage {
             });
         }
         self.write(|content| {
-            content.owner = Some(node.clone());
+            let is_new = content.owner.replace(node.clone()).is_none();
             // A generation is at least the time in milliseconds, as `Storage::begin_generation` requires.
             let now = u64::try_from(now_ms).unwrap_or_default();
             content.generation = content.generation.saturating_add(1).max(now);
+            if is_new {
+                content.store_id.get_or_insert(StoreId(content.generation));
+            }
             content.generation
         })
     }
 
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|content| content.generation = content.generation.max(generation))
+    }
+
+    fn store_id(&self) -> Result<Option<StoreId>, StoreError> {
+        self.read(|content| content.store_id)
+    }
+
+    fn assign_store_id(&self) -> Result<StoreId, StoreError> {
+        self.write(|content| *content.store_id.insert(StoreId(content.generation)))
     }
 
     fn establishment(&self) -> Result<Establishment, StoreError> {

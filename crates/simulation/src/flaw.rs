@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use hafleet_cluster::View;
-use hafleet_cluster::machines::Facts;
+use hafleet_cluster::machines::write::Mandate;
+use hafleet_cluster::machines::{Facts, VoterStep};
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Digest, NodeId, RevisionId, Term};
+use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId};
 
 use crate::publication::NAME;
 
@@ -79,6 +80,14 @@ pub enum Flaw {
     RolloutNotRemoved,
     /// An edit of the spec is not applied to the candidate.
     CandidateNotEdited,
+    /// The leader never lists the voters, so each node infers them, as in 0.5.0.
+    VotersInferred,
+    /// An empty disk keeps the ID, and so the vote, of the lost one.
+    StoreIdReused,
+    /// The voters change in one write, without a quorum of both lists or a transfer of the documents.
+    VotersChangedAtOnce,
+    /// A leader writes a document without first fetching newer voters.
+    NewestVotersNotRead,
 }
 
 /// The data that a faulty disk loses after reporting it as durable.
@@ -95,6 +104,17 @@ pub enum DurabilityBug {
 }
 
 impl Flaw {
+    /// Returns whether only a plan with membership changes can reveal this flaw.
+    pub fn needs_membership_changes(self) -> bool {
+        matches!(
+            self,
+            Self::VotersInferred
+                | Self::StoreIdReused
+                | Self::VotersChangedAtOnce
+                | Self::NewestVotersNotRead
+        )
+    }
+
     /// Returns the IDs of the invariants that this flaw can violate. A violation of any one of them detects the flaw.
     pub fn expected_violations(self) -> &'static [&'static str] {
         match self {
@@ -121,6 +141,10 @@ impl Flaw {
             Self::RevocationsNotFetched => &["I11"],
             Self::RevisionNotDurable
             | Self::MajorityOfLive
+            | Self::VotersInferred
+            | Self::StoreIdReused
+            | Self::VotersChangedAtOnce
+            | Self::NewestVotersNotRead
             | Self::NewestRevisionsNotRead
             | Self::ConflictDropped
             | Self::AncestryNotFetched
@@ -166,13 +190,42 @@ impl FlawInjector {
         Arc::new(view)
     }
 
-    /// Returns `prepared`, the term in which the leader last read the newest revisions from a quorum. With
-    /// [`Flaw::NewestRevisionsNotRead`], returns the current `term` instead, which makes the leader skip that read.
-    pub(crate) fn prepared_term(self, prepared: Option<Term>, term: Term) -> Option<Term> {
+    /// Returns `prepared`, the mandate under which the leader last read the newest revisions from a quorum. With
+    /// [`Flaw::NewestRevisionsNotRead`], returns the current one instead, which makes the leader skip that read.
+    pub(crate) fn prepared(self, prepared: Option<Mandate>, view: &View) -> Option<Mandate> {
         match self.injects(Flaw::NewestRevisionsNotRead) {
-            true => Some(term),
+            true => Some(Mandate::of(view)),
             false => prepared,
         }
+    }
+
+    /// Returns the heads that a leader receives from a peer before it writes `kind`.
+    pub(crate) fn heads(
+        self,
+        mut heads: Vec<(DocumentKind, RevisionId)>,
+        kind: DocumentKind,
+    ) -> Vec<(DocumentKind, RevisionId)> {
+        heads.retain(|(other, _)| *other == kind || !self.injects(Flaw::NewestVotersNotRead));
+        heads
+    }
+
+    /// Returns the step that the leader takes to change the voters. Flaws of the inferred quorum need a fleet without a list.
+    pub(crate) fn voter_step(self, step: VoterStep) -> VoterStep {
+        match (self.0, step) {
+            (
+                Some(Flaw::VotersInferred | Flaw::MajorityOfLive | Flaw::AdmissionNotAnnounced),
+                _,
+            ) => VoterStep::Wait,
+            (Some(Flaw::VotersChangedAtOnce), VoterStep::Write(mut change)) => {
+                change.to.current = change.to.next.take().unwrap_or(change.to.current);
+                VoterStep::Write(change)
+            }
+            (_, step) => step,
+        }
+    }
+
+    pub(crate) fn reuses_store_ids(self) -> bool {
+        self.injects(Flaw::StoreIdReused)
     }
 
     /// Returns the ancestry to store with a fetched revision. The *ancestry* lists the IDs of the revision's ancestors.

@@ -15,6 +15,7 @@ pub mod flaw;
 mod gossip;
 mod host_faults;
 mod machine;
+pub mod membership;
 pub mod mutations;
 mod network;
 mod node;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_cluster::machines::{Clock, Storage};
 use hafleet_cluster::{Store, StoreError};
+use hafleet_model::FleetId;
 
 use crate::disk::{BlockDevice, DeviceHandle, DiskFaults, MemoryStorage};
 use crate::flaw::DurabilityBug;
@@ -42,6 +43,7 @@ pub(crate) struct Machine {
     pub(crate) has_revocation_list: bool,
     /// Whether the disk is full. A power failure does not reset this.
     pub(crate) is_disk_full: bool,
+    pub(crate) was_wiped: bool,
 }
 
 /// The wall-clock time at the start of a simulation, in September 2026.
@@ -64,6 +66,7 @@ impl Machine {
             reaches_aws: true,
             has_revocation_list: true,
             is_disk_full: false,
+            was_wiped: false,
         }
     }
 
@@ -82,6 +85,21 @@ impl Machine {
                 }
                 Ok(store?)
             }
+        }
+    }
+
+    /// See [`MemoryStorage::wipe`]. Plans with lost disks do not use the production store.
+    pub(crate) fn wipe(&mut self, fleet_id: Option<FleetId>, keeps_store_id: bool) {
+        if let Disk::Memory(storage) = &self.disk {
+            storage.wipe(fleet_id, keeps_store_id);
+            self.was_wiped = true;
+        }
+    }
+
+    /// See [`MemoryStorage::invalidate_store_id`]. Does nothing with the production store.
+    pub(crate) fn invalidate_store_id(&self) {
+        if let Disk::Memory(storage) = &self.disk {
+            storage.invalidate_store_id();
         }
     }
 

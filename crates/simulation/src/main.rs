@@ -32,6 +32,9 @@ struct Arguments {
     /// Also simulate service discovery, and check that backends keep their servers (I22).
     #[arg(long, conflicts_with = "flaws")]
     discovery: bool,
+    /// Also simulate joins, departures, removals and lost disks.
+    #[arg(long, conflicts_with_all = ["flaws", "discovery"])]
+    membership: bool,
     /// Inject this bug, to verify that the simulation detects it.
     #[arg(long)]
     flaw: Option<Flaw>,
@@ -46,9 +49,12 @@ impl Arguments {
             flaw: self.flaw,
             ..Plan::from_seed(seed)
         };
-        match self.discovery {
-            true => plan.with_discovery(),
-            false => plan,
+        if self.discovery {
+            plan.with_discovery()
+        } else if self.membership {
+            plan.with_membership_changes()
+        } else {
+            plan
         }
     }
 

@@ -6,9 +6,13 @@ use crate::plan::Plan;
 use crate::world::run;
 
 pub fn plan_with_flaw(seed: u64, flaw: Flaw) -> Plan {
-    Plan {
+    let plan = Plan {
         flaw: Some(flaw),
         ..Plan::from_seed(seed)
+    };
+    match flaw.needs_membership_changes() {
+        true => plan.with_membership_changes(),
+        false => plan,
     }
 }
 

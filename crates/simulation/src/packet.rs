@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hafleet_cluster::machines::{Facts, HandlerError, PeerCallError, PushOutcome};
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::elastic_ip::Association;
@@ -44,11 +45,13 @@ pub(crate) enum Request {
     /// Requests a promise for `term`, and the peer's newest revision of each document.
     Heads {
         term: Term,
+        store_id: Option<StoreId>,
     },
     /// Pushes a revision from the leader. `ancestry` lists the revisions that it descends from.
     Push {
         term: Term,
         fleet_id: Option<FleetId>,
+        store_id: Option<StoreId>,
         document: Arc<Document>,
         ancestry: Vec<RevisionId>,
     },

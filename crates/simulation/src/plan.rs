@@ -14,6 +14,7 @@ use hafleet_model::DocumentKind;
 use crate::discovery::{self, DiscoveryAction};
 use crate::flaw::Flaw;
 use crate::host_faults;
+use crate::membership::{self, MembershipAction};
 use crate::rng::Rng;
 use crate::rollouts::{self, RolloutCommand};
 
@@ -113,6 +114,40 @@ pub enum Action {
         is_unreachable: bool,
     },
     Discovery(DiscoveryAction),
+    Membership(MembershipAction),
+}
+
+impl Action {
+    /// Returns the node that this action targets. Returns 0 if there is none, because node 0 is never removed.
+    pub(crate) fn target_node(&self) -> usize {
+        match self {
+            Self::Write { node, .. }
+            | Self::PowerLoss { node, .. }
+            | Self::Start { node }
+            | Self::Leave { node }
+            | Self::Stall { node, .. }
+            | Self::StepClock { node, .. }
+            | Self::FillDisk { node, .. }
+            | Self::SendImplausibleTerm { node }
+            | Self::StoreImplausibleTerm { node }
+            | Self::HangDisk { node, .. }
+            | Self::Clone { node }
+            | Self::Membership(
+                MembershipAction::Wipe { node } | MembershipAction::Downgrade { node },
+            )
+            | Self::Rollout { node, .. }
+            | Self::SetAwsOutage { node, .. } => *node,
+            Self::Membership(MembershipAction::Remove { node, target }) => *node.max(target),
+            Self::Partition { .. }
+            | Self::Membership(MembershipAction::InterruptChange { .. })
+            | Self::IsolateLeader { .. }
+            | Self::Discovery(_)
+            | Self::Heal
+            | Self::SetNetworkQuality(_)
+            | Self::ClosePorts { .. }
+            | Self::OpenPorts => 0,
+        }
+    }
 }
 
 /// The loss, duplication and delay that apply to all packets between nodes.
@@ -218,6 +253,7 @@ impl fmt::Display for Action {
                 )
             }
             Self::Discovery(action) => action.fmt(f),
+            Self::Membership(action) => action.fmt(f),
             Self::OpenPorts => f.write_str("all ports are open"),
             Self::HangDisk { node, millis } => {
                 write!(f, "the disk of n{node} hangs for {millis} ms")
@@ -263,6 +299,8 @@ pub struct Plan {
     pub seed: u64,
     /// The fleet size, from 2 to 9.
     pub nodes: usize,
+    /// The number of nodes that start at once. The others join when an action starts them.
+    pub founders: usize,
     /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
     /// If set, the node with the highest index joins late: it first starts at this time, and without the fleet's
@@ -339,6 +377,7 @@ impl Plan {
             faults_start_at,
             faults_end_at,
         ));
+        actions.extend(membership::generate_downgrade(seed, nodes, faults_end_at));
         // Isolating the leader extends the period of faults.
         let faults_end_at = maybe_isolate_leader(seed, faults_end_at, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
@@ -346,6 +385,7 @@ impl Plan {
         Self {
             seed,
             nodes,
+            founders: nodes,
             has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_REMAINDER,
             late_join_at,
             last_node: match last_node {

@@ -1,7 +1,7 @@
 //! Minimises a failing simulation plan by removing actions and nodes for as long as the same invariant is violated.
 
 use crate::checker::Violation;
-use crate::plan::{Action, Plan};
+use crate::plan::Plan;
 use crate::world::run;
 
 const MAX_SIMULATIONS: u32 = 600;
@@ -72,37 +72,12 @@ impl Shrinker {
         {
             let mut plan = self.best.clone();
             plan.nodes -= 1;
+            plan.founders = plan.founders.min(plan.nodes);
             plan.actions
-                .retain(|(_, action)| target_node(action) < plan.nodes);
+                .retain(|(_, action)| action.target_node() < plan.nodes);
             if !self.try_plan(plan) {
                 return;
             }
         }
-    }
-}
-
-/// Returns the node that `action` targets. Returns 0 if there is none, because node 0 is never removed.
-fn target_node(action: &Action) -> usize {
-    match action {
-        Action::Write { node, .. }
-        | Action::PowerLoss { node, .. }
-        | Action::Start { node }
-        | Action::Leave { node }
-        | Action::Stall { node, .. }
-        | Action::StepClock { node, .. }
-        | Action::FillDisk { node, .. }
-        | Action::SendImplausibleTerm { node }
-        | Action::StoreImplausibleTerm { node }
-        | Action::HangDisk { node, .. }
-        | Action::Clone { node }
-        | Action::Rollout { node, .. }
-        | Action::SetAwsOutage { node, .. } => *node,
-        Action::Partition { .. }
-        | Action::IsolateLeader { .. }
-        | Action::Discovery(_)
-        | Action::Heal
-        | Action::SetNetworkQuality(_)
-        | Action::ClosePorts { .. }
-        | Action::OpenPorts => 0,
     }
 }

@@ -205,6 +205,7 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
     };
     let plan = Plan {
         nodes: 5,
+        founders: 5,
         late_join_at: None,
         last_node: LastNode::Founder,
         actions: vec![
@@ -228,9 +229,9 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
 }
 
 /// Nodes 0 and 1 form a fleet and commit a spec. They are then partitioned, just as node 2 joins node 0 and node 3 joins
-/// node 1. Each side has two of the three nodes that it knows, but only the side of node 0, the tie-breaker, may commit.
+/// node 1. Each side has two of the three nodes that it knows, but only one of the two voters.
 #[test]
-fn only_one_half_of_an_even_fleet_commits() {
+fn neither_half_of_an_even_fleet_commits() {
     let isolate = |nodes: u16| Action::Partition {
         from: nodes,
         to: !nodes,
@@ -243,6 +244,7 @@ fn only_one_half_of_an_even_fleet_commits() {
     };
     let plan = Plan {
         nodes: 4,
+        founders: 4,
         late_join_at: None,
         last_node: LastNode::Founder,
         actions: vec![
@@ -260,8 +262,8 @@ fn only_one_half_of_an_even_fleet_commits() {
     };
     let report = run(&plan);
     let expected = WriteCounts {
-        acknowledged: 2,
-        committed: 2,
+        acknowledged: 1,
+        committed: 1,
     };
     assert_eq!((report.violation, report.write_counts), (None, expected));
 }

@@ -80,7 +80,7 @@ impl ClockLoop {
             let mut peers = view.live_peers();
             match peers.find(|peer| peer.liveness == Liveness::Live) {
                 Some(peer) => self.measure_skew(&peer.report.id).await?,
-                None if view.known_count() == 1 => 0,
+                None if view.member_count() == 1 => 0,
                 None => return Ok(()),
             }
         } else {

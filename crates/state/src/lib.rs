@@ -37,7 +37,7 @@ pub use clocks::ClockLoop;
 pub use documents::blocks::BlocksCache;
 pub use documents::endpoints::{EndpointsCache, EndpointsRevision, PreviousEndpoints};
 pub use documents::endpoints_diff::revert_services_missing_certs;
-pub use documents::overrides::{OverridesCache, OverridesUpdate, removed_nodes};
+pub use documents::overrides::{OverridesCache, OverridesUpdate};
 pub use documents::parts::{StoredPart, StoredParts, join_parts, split_parts};
 pub use documents::secrets::{SealedSecrets, SecretStore};
 pub use documents::spec::SpecCache;

@@ -67,6 +67,8 @@ impl Fixture {
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
             founding_seeds: Vec::new(),
+            voting: hafleet_cluster::Voting::default(),
+            foreign_nodes: Vec::new(),
             leadership: LeadershipStatus {
                 role: Role::Leader(Term(1)),
                 leader: Some(self.vaults[0].0.clone()),

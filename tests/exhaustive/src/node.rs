@@ -76,6 +76,14 @@ impl Node {
         node
     }
 
+    /// Returns node `index` with an empty disk, whose store ID is `store`.
+    pub(crate) fn started(index: usize, store: i64) -> Option<Self> {
+        let mut node = Self::new();
+        node.disk.begin_generation(&id(index)?, store).ok()?;
+        node.update_fingerprint();
+        Some(node)
+    }
+
     fn update_fingerprint(&mut self) {
         let mut hasher = DefaultHasher::new();
         self.disk.dump().hash(&mut hasher);
@@ -198,11 +206,15 @@ pub(crate) fn view_of(
     let members = peers.into_iter().chain([(index, None)]).map(member);
     // The model only distinguishes leaders from non-leaders, so `Undecided` stands for every other role.
     let role = leader_term.map_or(Role::Undecided { reason: "" }, Role::Leader);
+    let mut members: Vec<_> = members.collect::<Option<_>>()?;
+    members.sort_by(|left, right| left.report.id.cmp(&right.report.id));
     Some(Arc::new(View {
-        members: members.collect::<Option<_>>()?,
+        members,
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role,
             leader: leader_term.and(id(index)),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hafleet_cluster::machines::PeerCallError;
 use hafleet_cluster::machines::succession::Succession;
-use hafleet_cluster::machines::write::{HeadsResponse, PendingWrite, WriteStep};
+use hafleet_cluster::machines::write::{HeadsResponse, Mandate, PendingWrite, WriteStep};
 use hafleet_cluster::{Expect, View, WriteRequest};
 use hafleet_model::{Attachments, NodeId, RevisionId, Term};
 
@@ -119,11 +119,15 @@ impl WriteState {
         };
         let view = self.view(nodes)?;
         let now_ms = 0;
-        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, now_ms).ok()
+        let prepared = prepared_term.map(|term| Mandate {
+            term,
+            voters: Arc::default(),
+        });
+        PendingWrite::begin(&id(self.leader)?, request, &view, prepared.as_ref(), now_ms).ok()
     }
 
     /// Returns the leader's view, in which all nodes are live.
-    pub(crate) fn view(&self, nodes: usize) -> Option<Arc<View>> {
+    fn view(&self, nodes: usize) -> Option<Arc<View>> {
         let peers = (0..nodes).filter(|node| *node != self.leader);
         view_of(self.leader, Some(self.term), peers.map(|node| (node, None)))
     }

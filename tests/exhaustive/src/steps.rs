@@ -214,7 +214,7 @@ impl FleetModel {
         match step {
             // Nothing happens yet. The model delivers each request later, as a `Step::DeliverHeadsRequest`.
             WriteStep::RequestHeads { .. } => Some(()),
-            WriteStep::Fetch { from } => {
+            WriteStep::Fetch { from, kind } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
                 let fetched = holder.inspect(|documents| handlers::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
@@ -222,7 +222,7 @@ impl FleetModel {
                 let adopted =
                     leader.update(|documents| adopt_fetched(documents, document, &ancestry))?;
                 let machine = self.write_machine(state.writes.get(write)?)?;
-                self.advance_write(state, write, machine.on_fetched(adopted))
+                self.advance_write(state, write, machine.on_fetched(kind, adopted))
             }
             WriteStep::Reject { later_term, .. } => {
                 state.writes.get_mut(write)?.phase = Phase::Finished(None);
@@ -347,11 +347,7 @@ impl FleetModel {
             .iter()
             .map(|peer| id(*peer))
             .collect::<Option<_>>()?;
-        let receipt = machine.finish(
-            &revision.ok()??,
-            &*write_state.view(self.bounds.nodes)?,
-            stored_by,
-        );
+        let receipt = machine.finish(&revision.ok()??, stored_by);
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader
             .update(|documents| machine.commit_fleet_id(documents, &receipt))?

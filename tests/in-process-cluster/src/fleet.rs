@@ -122,10 +122,11 @@ impl MemoryFleet {
             .await
             .expect("failed to start the node");
         let data_plane = report_applied_endpoints(cluster.clone());
+        let voters = change_voters(cluster.clone());
         let server_task = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_service(peer_service);
             // Ignore the result. The server stops only when the test takes the node down.
-            let _ = tokio::join!(server.serve_with_incoming(incoming), data_plane);
+            let _ = tokio::join!(server.serve_with_incoming(incoming), data_plane, voters);
         });
         let node = MemoryNode {
             id,
@@ -314,4 +315,35 @@ fn node_address(number: usize) -> SocketAddr {
     let base = u32::from(Ipv4Addr::new(10, 0, 0, 0));
     let number = u32::try_from(number).expect("node number is too large");
     SocketAddr::new(Ipv4Addr::from(base + number).into(), PORT)
+}
+
+/// Writes the changes of the voters, as an agent's members task does.
+async fn change_voters(cluster: Cluster) {
+    let mut view = cluster.view();
+    while view.changed().await.is_ok() {
+        let Ok(Some(change)) = cluster.next_voter_change().await else {
+            continue;
+        };
+        let stored = cluster.document(DocumentKind::Overrides).borrow().clone();
+        let parsed = stored
+            .as_ref()
+            .map(|stored| hafleet_model::Overrides::parse(stored.body()));
+        let Ok(mut overrides) = parsed.transpose().map(Option::unwrap_or_default) else {
+            continue;
+        };
+        if overrides.voters == *change.from {
+            overrides.voters = change.to.clone();
+            let request = WriteRequest {
+                kind: DocumentKind::Overrides,
+                body: overrides.body().into(),
+                expect: Expect::unchanged(stored.as_deref()),
+                author: "the members task".to_owned(),
+                comment: change.comment(),
+                force: change.force,
+                attachments: hafleet_model::Attachments::default(),
+            };
+            // A failed write is repeated at the next change of the view.
+            let _ = cluster.write(request).await;
+        }
+    }
 }

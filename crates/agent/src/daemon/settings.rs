@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use hafleet_cluster::{ClusterConfig, Timing};
 use hafleet_haproxy::{Sandbox, Settings};
 use hafleet_kit::file;
-use hafleet_state::removed_nodes;
 use tokio::net::TcpListener;
 
 use super::error::AgentError;
@@ -116,7 +115,6 @@ pub(crate) fn cluster_config(config: &Config) -> ClusterConfig {
         weight: config.weight,
         is_witness: config.witness,
         member_retention: config.member_retention(),
-        parse_removed: removed_nodes,
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seeds: config.seeds.clone(),

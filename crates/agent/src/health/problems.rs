@@ -157,6 +157,9 @@ impl<'a> HealthSnapshot<'a> {
             return None;
         }
         let mut missing = node_ids(dead);
+        let lost_seats = self.view.lost_seats().into_iter().map(ToString::to_string);
+        let lost_seats: Vec<_> = lost_seats.filter(|id| !missing.contains(id)).collect();
+        missing.extend(lost_seats);
         // While this node is new, seed addresses that it has never reached count as dead members too.
         missing.extend(self.view.unreached_seeds.iter().cloned());
         let symptom = format!(
@@ -170,7 +173,7 @@ impl<'a> HealthSnapshot<'a> {
                 ),
             ),
             None if self.view.lacks_established_quorum() => (
-                format!("Missing: {}. New nodes count only after a quorum has admitted them", format_names(&missing)),
+                format!("Missing: {}. New nodes and empty disks vote only after a quorum has admitted them", format_names(&missing)),
                 "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),
             ),
             None => (
@@ -381,10 +384,12 @@ impl<'a> HealthSnapshot<'a> {
 
     fn mixed_fleets_problem(&self) -> Option<Problem> {
         let local = &self.view.local_member()?.report;
-        let fleet_id = local.fleet_id?;
-        let reports = self.live_members().map(|member| &member.report);
-        let foreign = reports.filter(|report| report.fleet_id.is_some_and(|id| id != fleet_id));
-        let nodes: Vec<_> = foreign.map(|report| report.id.to_string()).collect();
+        let nodes: Vec<_> = self
+            .view
+            .foreign_nodes
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let symptom = format!(
             "The spec on {} is from a different fleet than on {}",
             format_names(&nodes),
@@ -392,9 +397,9 @@ impl<'a> HealthSnapshot<'a> {
         );
         (!nodes.is_empty()).then(|| Problem {
             nodes,
-            cause: "Fleets merge within seconds if all nodes are live or one fleet has a majority"
+            cause: "A seed names a node of another fleet. A single machine joins that fleet within seconds; larger fleets stay apart"
                 .to_owned(),
-            remedy: "start the missing nodes, or stop the agents with the unwanted spec".to_owned(),
+            remedy: "correct `seeds` in agent.toml and restart that agent, or move a node with `hafleet init --join HOST`".to_owned(),
             ..problem("conflict", Level::Warning, symptom)
         })
     }

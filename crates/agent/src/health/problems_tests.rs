@@ -69,6 +69,8 @@ fn fleet() -> (View, Header) {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: Some(leader),
@@ -951,10 +953,12 @@ fn stale_server_overrides_are_grouped_by_backend() {
 #[test]
 fn live_node_of_another_fleet_is_a_conflict() {
     let (mut view, spec) = fleet();
-    for (member, size) in view.members.iter_mut().zip([2, 2, 1]) {
-        Arc::make_mut(&mut member.report).fleet_id =
-            Some(hafleet_model::FleetId::generate(size, 0));
-    }
+    view.foreign_nodes = view
+        .members
+        .pop()
+        .map(|member| member.report.id.clone())
+        .into_iter()
+        .collect();
     let symptom = "The spec on lb3 is from a different fleet than on lb1";
     assert_eq!(
         ids_and_symptoms(&view, &spec),

@@ -260,6 +260,7 @@ impl StatusSource {
         let conflicts = self.fleet.open_conflicts(DocumentKind::Spec).into_iter();
         let blocks = self.fleet.blocks.unexpired();
         let quorum = quorum_size(view.known_count());
+        let voters = &view.voting.roll.voters;
         let ca_serial = self.intermediate_ca().map(|ca| ca.serial.to_string());
         let teams = (self.fleet.specs.newest()).map(|loaded| team_statuses(&loaded.spec));
         v1::FleetStatus {
@@ -282,6 +283,7 @@ impl StatusSource {
             blocked_user_agents: u32::try_from(blocks.user_agents.len()).unwrap_or(u32::MAX),
             addresses: floating_ip_statuses(&self.fleet, view),
             teams: teams.unwrap_or_default(),
+            voters_listed: !voters.is_inferred() && voters.next.is_none(),
         }
     }
 }
@@ -308,6 +310,7 @@ fn node_statuses<'a>(
         }
         v1::NodeStatus {
             leader: leader == Some(id),
+            votes: Some(view.votes(member)),
             drained: drain.map(|drain| Provenance::clone(&drain.provenance).into()),
             clock_ahead: clock_skews.get(id).map(|seconds| pbjson_types::Duration {
                 seconds: *seconds,
@@ -397,6 +400,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         answers: report.traffic_failures.map(Into::into),
         // `status_for` fills in the fields that do not come from the node's own report.
         leader: false,
+        votes: None,
         drained: None,
         clock_ahead: None,
     }

@@ -78,7 +78,7 @@ metrics! {
     IS_LEADER: Gauge, "hafleet_is_leader", [],
         "1 if this node considers itself the leader.";
     NODES: Gauge, "hafleet_nodes", ["state"],
-        "Number of nodes that count toward the quorum, by state (live or dead).";
+        "Number of members, by state (live or dead).";
     PROBLEM: Gauge, "hafleet_problem", ["id", "severity", "subject", "nodes"],
         "1 for each warning or critical problem in `hafleet status`. Exported by the leader, or by every \
          agent that knows no leader.";

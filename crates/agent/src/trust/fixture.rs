@@ -29,6 +29,8 @@ pub(super) fn view_of_peers(count: usize, fill: impl Fn(usize, &mut NodeReport))
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Undecided { reason: "a test" },
             leader: None,

@@ -18,7 +18,7 @@ use crate::print::Printer;
 use crate::progress::Progress;
 
 /// The minimum timeout of the `LeaveFleet` RPC. A leadership handover can take longer than the default timeout.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) async fn leave(
     args: &LeaveArgs,

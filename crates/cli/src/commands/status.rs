@@ -426,7 +426,10 @@ fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
     if node.removed {
         label.push_str(", not in quorum yet");
         tone = Tone::Warning;
-    } else if node.witness {
+    } else if node.votes == Some(false) {
+        label.push_str(", not voting");
+    }
+    if node.witness {
         label.push_str(", witness");
     }
     if is_live && node.drained.is_some() {

@@ -80,8 +80,8 @@ impl Documents {
     /// Adopts `document` from a peer.
     ///
     /// If `ancestry` is too short to find a common ancestor, the result is normally `NeedsAncestry`. The caller sets
-    /// `is_ancestry_final` if the peer cannot supply a longer ancestry. Local revisions then become conflicts unless
-    /// `ancestry` proves that `document` descends from them.
+    /// `is_ancestry_final` if the peer cannot supply a longer ancestry. Local revisions that predate the
+    /// ancestry are then dropped, as the peer has dropped them. The others become conflicts.
     ///
     /// If the store fails, this node may still act on `document` (see `unstored`).
     pub fn adopt(
@@ -122,7 +122,8 @@ impl Documents {
         }
 
         let mut history = self.lock_for_update(kind)?;
-        if self.is_foreign(&history, document.header(), ancestry) {
+        let is_foreign = self.is_foreign(&history, document.header(), ancestry);
+        if is_foreign.ok_or(AdoptError::Unidentified(revision_id))? {
             return self.store_foreign(document);
         }
         let classification = if is_ancestry_final {
@@ -164,12 +165,14 @@ impl Documents {
         // Change a copy, so that the history stays as it is if the store fails.
         let mut new_history = history.clone();
         new_history.adopt(document.revision_id(), &adoption);
-        let lost: Vec<_> = adoption
-            .lost
+        // The head of a losing branch of the endpoints is merged, however old it is.
+        let (mut trimmed, lost): (Vec<_>, Vec<_>) = (adoption.lost.iter().copied())
+            .partition(|lost| !kind.is_observed() && new_history.may_have_trimmed(*lost));
+        let lost: Vec<_> = lost
             .into_iter()
             .map(|revision_id| (revision_id, conflict_reason(&new_history, revision_id)))
             .collect();
-        let trimmed = new_history.trim(self.history_limit_for(kind));
+        trimmed.extend(new_history.trim(self.history_limit_for(kind)));
 
         let (conflict_count, evicted_conflicts) = match kind.is_observed() {
             // The last lost revision includes all that the earlier ones have observed.

@@ -17,6 +17,7 @@ mod adoption;
 mod cache;
 mod origin;
 mod retention;
+mod roll;
 mod unstored;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use hafleet_model::voters::StoreId;
 use hafleet_model::{
     Attachments, Digest, Document, DocumentKind, FleetId, Header, NodeId, Revision, RevisionId,
     Term,
@@ -41,8 +43,10 @@ use crate::store::{Conflict, StoreChange, StoreError};
 use crate::terms::is_far_above;
 
 pub(crate) use origin::fleet_ids_differ;
+pub use roll::Roll;
 
 use cache::{ConflictSet, DocumentCache, read_document};
+use roll::RollCache;
 
 /// The maximum number of revisions in the history of an observed document. Such a document may be large and change
 /// often, so its history is kept short.
@@ -87,6 +91,8 @@ pub enum AdoptError {
     /// `stamp` is the ID of the rejected revision.
     #[error("{stamp} has an implausibly high term; the highest term known to this node is {known}")]
     ImplausibleTerm { stamp: RevisionId, known: Term },
+    #[error("{0} comes from a node that has not joined this fleet yet")]
+    Unidentified(RevisionId),
     #[error("{0} is incomplete: attached files are missing")]
     MissingAttachments(RevisionId),
     #[error(transparent)]
@@ -111,6 +117,8 @@ pub struct Documents {
     revocation_check: StartupRevocationCheck,
     /// The fleet ID, once a quorum is known to have stored it.
     fleet_id: Mutex<Option<FleetId>>,
+    store_id: Mutex<Option<StoreId>>,
+    roll: Mutex<RollCache>,
 }
 
 /// The result of adopting a conflict from a peer.
@@ -136,6 +144,8 @@ impl Documents {
         let caches = [spec?, endpoints?, overrides?, secrets?, blocks?];
         Ok(Self {
             fleet_id: Mutex::new(store.fleet_id()?),
+            store_id: Mutex::new(store.store_id()?),
+            roll: Mutex::default(),
             store,
             clock,
             history_limit,

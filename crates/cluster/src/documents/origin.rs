@@ -42,31 +42,30 @@ impl Documents {
         matching.any(|conflict| fleet_ids_differ(local_fleet_id, conflict.header.fleet_id))
     }
 
-    /// Returns whether a revision belongs to another fleet.
+    /// Returns whether a revision belongs to another fleet, or `None` if that is unknown.
     ///
-    /// Normally the fleet IDs decide this, but a revision has no fleet ID if it was written before its fleet had one. Such a
-    /// revision is foreign if its `ancestry` goes back to sequence number 1 and shares no revision with `history`.
+    /// Normally the fleet IDs decide this, but a revision has none if its node does not know its fleet's ID. Such a
+    /// revision belongs to this fleet if it shares an ancestor with `history`, and to another if it provably does not.
     pub(super) fn is_foreign(
         &self,
         history: &History,
         header: &Header,
         ancestry: &[RevisionId],
-    ) -> bool {
+    ) -> Option<bool> {
         let Some(local_fleet_id) = self.fleet_id() else {
-            return false;
+            return Some(false);
         };
         if history.contains(header.id) {
-            return false;
+            return Some(false);
         }
         if let Some(fleet_id) = header.fleet_id {
-            return fleet_id != local_fleet_id;
+            return Some(fleet_id != local_fleet_id);
+        }
+        if ancestry.iter().any(|ancestor| history.contains(*ancestor)) {
+            return Some(false);
         }
         let oldest = ancestry.last().copied().unwrap_or(header.id);
-        let is_ancestry_complete = oldest.revision.sequence == 1;
-        let has_common_ancestor = ancestry
-            .iter()
-            .any(|revision_id| history.contains(*revision_id));
-        history.head().is_some() && is_ancestry_complete && !has_common_ancestor
+        (history.head().is_some() && oldest.revision.sequence == 1).then_some(true)
     }
 
     /// Stores a foreign revision as a conflict. Foreign endpoints are dropped, so that they are never merged.
@@ -89,23 +88,52 @@ impl Documents {
     pub fn switch_fleet(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
         let old_fleet_id = self.effective_fleet_id().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {
-            let mut history = self.lock_for_update(kind)?;
-            let lost = history.revision_ids().iter();
-            let mut change = StoreChange {
-                lost: lost
-                    .map(|revision_id| (*revision_id, ConflictReason::Fork))
-                    .collect(),
-                lost_fleet_id: Some(old_fleet_id),
-                ..self.empty_change(kind)
-            };
-            if kind.is_observed() {
-                change.conflict_limit = Some(0);
-            }
-            self.commit(kind, &change)?;
-            *history = History::default();
-            self.forget_unstored(kind);
-            self.cache(kind).set_newest(None);
+            self.set_aside(kind, old_fleet_id)?;
         }
         self.set_fleet_id(fleet_id)
+    }
+
+    /// Joins the fleet `fleet_id` with documents that predate the ID. `fleet_head` returns the fleet's newest revision.
+    ///
+    /// A document that would replace the fleet's without descending from it becomes a foreign conflict.
+    pub(crate) fn join_fleet(
+        &self,
+        fleet_id: FleetId,
+        fleet_head: impl Fn(DocumentKind) -> Option<RevisionId>,
+    ) -> Result<(), StoreError> {
+        for local in DocumentKind::ALL
+            .into_iter()
+            .filter_map(|kind| self.newest(kind))
+        {
+            let (kind, head) = (local.kind(), fleet_head(local.kind()));
+            let is_related = local.header().fleet_id == Some(fleet_id)
+                || head.is_some_and(|head| self.is_in_history(kind, head));
+            if !is_related && Some(local.revision_id()) > head {
+                tracing::warn!(%kind, "the local document predates this node's membership; keeping it as a conflict");
+                self.set_aside(kind, FleetId::NONE)?;
+            }
+        }
+        self.set_fleet_id(Some(fleet_id))
+    }
+
+    /// Turns the history of `kind` into conflicts of the fleet `old_fleet_id`.
+    fn set_aside(&self, kind: DocumentKind, old_fleet_id: FleetId) -> Result<(), StoreError> {
+        let mut history = self.lock_for_update(kind)?;
+        let lost = history.revision_ids().iter();
+        let mut change = StoreChange {
+            lost: lost
+                .map(|revision_id| (*revision_id, ConflictReason::Fork))
+                .collect(),
+            lost_fleet_id: Some(old_fleet_id),
+            ..self.empty_change(kind)
+        };
+        if kind.is_observed() {
+            change.conflict_limit = Some(0);
+        }
+        self.commit(kind, &change)?;
+        *history = History::default();
+        self.forget_unstored(kind);
+        self.cache(kind).set_newest(None);
+        Ok(())
     }
 }

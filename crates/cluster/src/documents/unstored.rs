@@ -32,7 +32,7 @@ impl Documents {
         if takes_effect_without_disk(kind)
             && Some(revision_id) > effective_id
             && !is_far_above(revision_id.revision.term, known_term)
-            && !self.is_foreign(&history, document.header(), ancestry)
+            && self.is_foreign(&history, document.header(), ancestry) == Some(false)
         {
             tracing::warn!(%kind, stamp = %revision_id, "cannot store this revision; applying it from memory");
             effective.send_replace(Some(Arc::new(document)));

@@ -60,12 +60,12 @@ fn replica_with_full_disk() -> (Documents, Disk, RevisionId) {
     let backend = disk.clone();
     let store = Store::open_on("state.redb", move || backend.clone()).unwrap();
     let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
-    documents
-        .set_fleet_id(Some(FleetId::generate(3, 1)))
-        .unwrap();
     let first = child_of_kind(KIND, None, 1, "stored");
     let stored_id = first.revision_id();
     documents.adopt(first, &[], true).unwrap();
+    documents
+        .set_fleet_id(Some(FleetId::generate(3, 1)))
+        .unwrap();
     disk.set_full(true);
     (documents, disk, stored_id)
 }

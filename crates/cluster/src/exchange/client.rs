@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_kit::transfer;
+use hafleet_model::voters::StoreId;
 use hafleet_model::{
     Attachments, Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term,
 };
@@ -70,6 +71,7 @@ impl From<tonic::Status> for PeerCallError {
 pub(crate) struct PeerHandle {
     client: PeerClient<Channel>,
     timeout: Duration,
+    expected_store: Option<StoreId>,
 }
 
 /// A peer's response to a pushed revision.
@@ -100,6 +102,15 @@ impl PeerHandle {
         Self {
             client: peer_client(channel),
             timeout,
+            expected_store: None,
+        }
+    }
+
+    /// Makes the peer reject promises and pushes unless it has this store.
+    pub(crate) fn expecting(self, expected_store: Option<StoreId>) -> Self {
+        Self {
+            expected_store,
+            ..self
         }
     }
 
@@ -113,6 +124,7 @@ impl PeerHandle {
         let request = proto::HeadsRequest {
             term: term.0,
             kinds: kinds.into(),
+            store_id: self.expected_store.map(|id| id.0),
         };
         let reply = call_with_timeout(self.timeout, self.client.heads(request)).await?;
         let mut heads = Vec::new();
@@ -148,7 +160,9 @@ impl PeerHandle {
         patch: Option<&[u8]>,
         ancestry: &[RevisionId],
     ) -> Result<PushOutcome, PeerCallError> {
+        let store_id = self.expected_store.map(|id| id.0);
         let request = || proto::StoreDocumentRequest {
+            store_id,
             term: term.0,
             document: Some(match patch {
                 Some(_) => wire::bodiless_document_message(document.header()),

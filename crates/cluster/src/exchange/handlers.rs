@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::documents::{AdoptError, AdoptOutcome, Documents, fleet_ids_differ};
@@ -26,6 +27,8 @@ pub enum HandlerError {
     Stalled,
     #[error("the leader's fleet identity differs from the majority's")]
     ForeignLeader,
+    #[error("this node has another store than the leader expects")]
+    OtherStore,
     /// The request is malformed or implausible.
     #[error("{0}")]
     Invalid(String),
@@ -38,6 +41,17 @@ fn require_revocation_check(documents: &Documents) -> Result<(), HandlerError> {
     match documents.revocation_check().is_finished() {
         true => Ok(()),
         false => Err(HandlerError::RevocationCheckPending),
+    }
+}
+
+/// Rejects a request for a promise or a push that was meant for an earlier store of this node.
+///
+/// # Errors
+/// Fails for such a request.
+pub fn check_store(documents: &Documents, expected: Option<StoreId>) -> Result<(), HandlerError> {
+    match expected.is_none() || expected == documents.store_id() {
+        true => Ok(()),
+        false => Err(HandlerError::OtherStore),
     }
 }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::Caller;
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Attachments, Digest, DocumentKind, Header, NodeId, RevisionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -103,9 +104,16 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::HeadsReply>, Status> {
         let leader = self.require_supported_leader(&request)?;
         let term = wire::term(request.get_ref().term).map_err(invalid_message)?;
-        let caller_kinds = request.into_inner().kinds;
+        let proto::HeadsRequest {
+            kinds: caller_kinds,
+            store_id,
+            ..
+        } = request.into_inner();
         let heads = self
-            .run_handler(move |documents| handlers::heads(documents, &leader, term))
+            .run_handler(move |documents| {
+                handlers::check_store(documents, store_id.map(StoreId))?;
+                handlers::heads(documents, &leader, term)
+            })
             .await?;
         let head = |(kind, revision_id): (DocumentKind, RevisionId)| proto::Head {
             kind: kind.as_str().to_owned(),
@@ -324,7 +332,9 @@ impl PeerService {
         let ancestry = wire::revision_ids(&request.ancestry).map_err(invalid_message)?;
         let fleet_id = wire::fleet_id(&request.origin).map_err(invalid_message)?;
         let view = Arc::clone(&self.view.borrow());
+        let store_id = request.store_id.map(StoreId);
         let stored = self.run_handler(move |documents| {
+            handlers::check_store(documents, store_id)?;
             handlers::check_leader(documents, &view, &leader_id)?;
             let mut received = Attachments::default();
             for text in attachments {
@@ -406,6 +416,7 @@ impl PeerService {
                 HandlerError::NotFound => Status::not_found(handler_error.to_string()),
                 HandlerError::RevocationCheckPending
                 | HandlerError::Stalled
+                | HandlerError::OtherStore
                 | HandlerError::ForeignLeader => Status::unavailable(handler_error.to_string()),
                 HandlerError::Invalid(reason) => {
                     tracing::warn!(reason, "peer sent an invalid message");

@@ -63,6 +63,7 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
 /// Builds a `heads` request, which asks a node to promise `term` and to return its newest revisions.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
+        store_id: None,
         term,
         kinds: vec!["spec".to_owned()],
     }

@@ -185,7 +185,7 @@ impl RepairState {
         let local_head = documents
             .newest(kind)
             .map(|document| document.revision_id());
-        let holders_by_revision = held_by_peers(view, documents).remove(&kind)?;
+        let holders_by_revision = held_by_peers(view, documents, kind);
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
             // The peer's revision has the head's term and sequence number, but a lesser digest, so the head wins. Fetch
@@ -202,6 +202,7 @@ impl RepairState {
             .into_iter()
             .rev()
             .find(|(revision_id, _)| is_needed(revision_id))
+            .map(|(revision_id, holders)| (revision_id, holders.into_iter().cloned().collect()))
     }
 
     /// Returns the next backfill action. Missing revisions are fetched newest first.

@@ -36,6 +36,8 @@ fn view(local_id: &str, peers: &[&str]) -> View {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: crate::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id(local_id), Term(1)),
     }
 }

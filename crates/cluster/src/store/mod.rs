@@ -9,6 +9,7 @@ mod format;
 mod members;
 mod reopen_guard;
 mod rewrite;
+mod store_id;
 mod texts;
 
 use std::io;
@@ -30,8 +31,9 @@ pub use members::KnownMember;
 use crate::storage::{Establishment, Promises};
 use reopen_guard::ReopenGuard;
 
-/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established`. The key `established` is absent
-/// for a new node, 0 for an unconfirmed founder and otherwise 1. Releases before 0.5.0 only test whether it exists.
+/// Integer metadata: `format`, `generation`, `term`, `promised_term`, `established` and the keys of [`store_id`].
+/// The key `established` is absent for a new node, 0 for an unconfirmed founder and otherwise 1.
+/// Releases before 0.5.0 only test whether it exists.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// String metadata: `node` (the store's owner), `promised_to` (the leader to which this node promised `promised_term`)
 /// and `origin` (the fleet ID).
@@ -193,7 +195,7 @@ impl Store {
                 .map_or(0, |number| number.value())
                 .saturating_add(1)
                 .max(u64::try_from(now_ms).unwrap_or_default());
-            integer_meta.insert(GENERATION, generation)?;
+            store_id::set_generation(&mut integer_meta, generation)?;
             Ok(generation)
         })?;
         self.reopen_guard.record_run(node, generation);
@@ -207,8 +209,7 @@ impl Store {
             let stored = integer_meta
                 .get(GENERATION)?
                 .map_or(0, |number| number.value());
-            integer_meta.insert(GENERATION, stored.max(generation))?;
-            Ok(())
+            store_id::set_generation(&mut integer_meta, stored.max(generation))
         })
     }
 

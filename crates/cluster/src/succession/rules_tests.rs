@@ -40,6 +40,8 @@ fn view() -> Arc<View> {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: crate::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Follower(id("e"), Term(4)),
             leader: Some(id("e")),

@@ -81,7 +81,7 @@ impl Writer {
     /// returns the incomplete responses.
     async fn heads_of_quorum(&self, view: &View, term: Term) -> Vec<(NodeId, HeadsResponse)> {
         loop {
-            let mut requests = self.request_heads(&live_peers(&self.view()), term);
+            let mut requests = self.request_heads(view, &live_peers(&self.view()), term);
             let mut responses = Vec::new();
             let mut should_retry = false;
             while let Some((id, response)) = requests.next().await {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_kit::transfer;
+use hafleet_model::voters::StoreId;
 use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -151,6 +152,7 @@ impl OutgoingRevision {
 
 /// The push of one revision to one peer.
 struct PushTask {
+    expected_store: Option<StoreId>,
     peer: NodeId,
     revision: Arc<OutgoingRevision>,
     queue: Arc<PushQueue>,
@@ -178,7 +180,8 @@ impl PushTask {
             if !is_live || (is_large && self.queue.is_superseded(peer, document)) {
                 return None;
             }
-            let mut client = PeerHandle::new(self.links.channel(peer)?, self.timeout);
+            let mut client = PeerHandle::new(self.links.channel(peer)?, self.timeout)
+                .expecting(self.expected_store);
             let leader = (revision.term, revision.fleet_id);
             let response = client.store(leader, document, patch, push.ancestry()).await;
             if matches!(response, Err(PeerCallError::NotFound)) && patch.take().is_some() {
@@ -200,6 +203,7 @@ impl Writer {
     /// Starts to push `revision` to `peer`. The task returns `None` if the push was abandoned.
     pub(super) fn spawn_push(
         &self,
+        expected_store: Option<StoreId>,
         peer: NodeId,
         revision: Arc<OutgoingRevision>,
     ) -> JoinHandle<Option<(NodeId, PushStatus)>> {
@@ -211,6 +215,7 @@ impl Writer {
         };
         let previous = self.pushes.add(&peer, pending, revision.is_small());
         let task = PushTask {
+            expected_store,
             peer,
             revision,
             queue: Arc::clone(&self.pushes),

@@ -2,12 +2,14 @@
 //!
 //! Before its first write in a term, the leader *prepares* the term. It asks a quorum for their newest revisions (their
 //! *heads*), and for their promises to reject other leaders of the same or earlier terms. If a peer's head is newer
-//! than the leader's, the leader fetches that head. The leader then appends its own revision to the history. It pushes
-//! that revision to the peers together with its *ancestry*, the IDs of the preceding revisions.
+//! than the leader's, the leader fetches that head. It also fetches newer overrides, because they list the voters, and
+//! prepares the term again whenever those change. The leader then appends its own revision to the history.
+//! It pushes that revision to the peers together with its *ancestry*, the IDs of the preceding revisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use hafleet_model::voters::{StoreId, Voters};
 use hafleet_model::{
     Attachments, Document, DocumentKind, FleetId, Header, NodeId, Revision, RevisionId, Term,
 };
@@ -30,8 +32,8 @@ const SHORT_ANCESTRY_LEN: usize = 16;
 pub enum WriteStep {
     /// Request these peers' heads and promises for [`PendingWrite::term`], then call [`PendingWrite::on_heads`].
     RequestHeads { peers: Vec<NodeId> },
-    /// Fetch and adopt this peer's newest revision, then call [`PendingWrite::on_fetched`].
-    Fetch { from: NodeId },
+    /// Fetch and adopt this peer's newest revision of `kind`, then call [`PendingWrite::on_fetched`].
+    Fetch { from: NodeId, kind: DocumentKind },
     /// Call [`PendingWrite::append`], send the result to each live peer with a [`Push`], then call
     /// [`PendingWrite::finish`].
     Append,
@@ -47,6 +49,43 @@ pub enum WriteStep {
 /// A peer's head of each document. `Ok` also means that the peer has promised the term.
 pub type HeadsResponse = Result<Vec<(DocumentKind, RevisionId)>, PeerCallError>;
 
+/// The term and the voters under which a leader acts.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Mandate {
+    pub term: Term,
+    pub voters: Arc<Voters>,
+}
+
+impl Mandate {
+    pub fn of(view: &View) -> Self {
+        Self {
+            term: view.leadership.term,
+            voters: Arc::clone(&view.voting.roll.voters),
+        }
+    }
+
+    /// Returns whether preparing this mandate has also prepared `other`. Promises from both lists include the new one's.
+    fn covers(&self, other: &Self) -> bool {
+        let is_finished = || self.voters.finished().as_ref() == Some(&*other.voters);
+        self.term == other.term && (self.voters == other.voters || is_finished())
+    }
+}
+
+/// Returns `view` with the voters in `documents`, which may have changed since the last refresh.
+pub fn with_stored_voters(view: &Arc<View>, documents: &Documents) -> Arc<View> {
+    let (mut view, roll) = (Arc::clone(view), documents.roll());
+    if roll != view.voting.roll {
+        Arc::make_mut(&mut view).voting.roll = roll;
+    }
+    view
+}
+
+/// Returns the store ID that a request to `peer` must carry. The response counts as a vote of that store, although the
+/// peer may have been replaced since `view`.
+pub fn expected_store(view: &View, peer: &NodeId) -> Option<StoreId> {
+    view.member(peer)?.report.store_id
+}
+
 /// A write in progress. The caller must serialize the writes of each document.
 #[derive(Debug)]
 pub struct PendingWrite {
@@ -60,7 +99,7 @@ pub struct PendingWrite {
 }
 
 impl PendingWrite {
-    /// Starts a write at the Unix time `now_ms`. `prepared_term` is the last term that this node has prepared for this
+    /// Starts a write at the Unix time `now_ms`. `prepared` is the last mandate that this node has prepared for this
     /// document, if any.
     ///
     /// # Errors
@@ -69,7 +108,7 @@ impl PendingWrite {
         local_id: &NodeId,
         request: WriteRequest,
         view: &Arc<View>,
-        prepared_term: Option<Term>,
+        prepared: Option<&Mandate>,
         now_ms: i64,
     ) -> Result<(Self, WriteStep), WriteError> {
         check_size(&request)?;
@@ -79,7 +118,7 @@ impl PendingWrite {
         if !skips_quorum && !view.has_quorum() {
             return Err(no_quorum_error(view, now_ms));
         }
-        let step = if prepared_term == Some(term) {
+        let step = if prepared.is_some_and(|prepared| prepared.covers(&Mandate::of(view))) {
             WriteStep::Append
         } else {
             WriteStep::RequestHeads {
@@ -101,13 +140,18 @@ impl PendingWrite {
         self.term
     }
 
-    /// Returns whether the term counts as prepared once this write reaches [`WriteStep::Append`]. Later writes in a
-    /// prepared term skip [`WriteStep::RequestHeads`].
+    /// Returns the view from which the write computes its quorum.
+    pub fn view(&self) -> &Arc<View> {
+        &self.view
+    }
+
+    /// Returns the mandate that counts as prepared once this write reaches [`WriteStep::Append`]. Later writes under
+    /// that mandate skip [`WriteStep::RequestHeads`].
     ///
     /// A write prepares the term if it needs a quorum. So does any write of the endpoints, although the endpoints never
     /// need a quorum. A forced write of another document does not, because it may have missed a committed revision.
-    pub fn prepares_term(&self) -> bool {
-        self.needs_quorum() || self.kind().is_observed()
+    pub fn prepared(&self) -> Option<Mandate> {
+        (self.needs_quorum() || self.kind().is_observed()).then(|| Mandate::of(&self.view))
     }
 
     pub(super) fn needs_quorum(&self) -> bool {
@@ -141,24 +185,28 @@ impl PendingWrite {
             .chain([&self.local_id])
             .collect();
         if !self.view.forms_quorum(responders.iter().copied()) && !self.skips_quorum {
-            return reject(self.too_few_responses(responders.len(), responses));
+            return reject(self.too_few_responses(&responders, responses));
         }
-        match holder_of_newer_head(&self.view, self.term, self.kind(), documents, responses) {
-            Some(holder) => WriteStep::Fetch {
-                from: holder.clone(),
-            },
-            None => WriteStep::Append,
-        }
+        let voters = self.needs_quorum().then_some(DocumentKind::Overrides);
+        let fetch = voters.into_iter().chain([self.kind()]).find_map(|kind| {
+            let from = holder_of_newer_head(&self.view, self.term, kind, documents, responses)?;
+            let from = from.clone();
+            Some(WriteStep::Fetch { from, kind })
+        });
+        fetch.unwrap_or(WriteStep::Append)
     }
 
     /// Decides the next step from the result of [`WriteStep::Fetch`]. A failed fetch is reported as `Superseded`,
     /// because this node cannot write until it has the peer's newer revision.
-    pub fn on_fetched(&self, result: Result<(), RepairError>) -> WriteStep {
+    pub fn on_fetched(&self, kind: DocumentKind, result: Result<(), RepairError>) -> WriteStep {
         match result {
-            Ok(()) => WriteStep::Append,
+            Ok(()) if kind == self.kind() => WriteStep::Append,
+            Ok(()) => WriteStep::RequestHeads {
+                peers: live_peers(&self.view),
+            },
             Err(RepairError::Store(error)) => reject(WriteError::Store(error)),
             Err(error) => {
-                tracing::warn!(kind = %self.kind(), %error, "failed to fetch the newest revision before writing");
+                tracing::warn!(%kind, %error, "failed to fetch the newest revision before writing");
                 reject(WriteError::Superseded)
             }
         }
@@ -170,7 +218,7 @@ impl PendingWrite {
     /// the document's lock. `entropy` is a random number, which is used only if this write generates the fleet ID.
     ///
     /// # Errors
-    /// Fails if the term was superseded, the precondition does not hold, or the store fails.
+    /// Fails if the term or the voters were superseded, the precondition does not hold, or the store fails.
     pub fn append(
         &self,
         documents: &Documents,
@@ -179,11 +227,13 @@ impl PendingWrite {
     ) -> Result<Arc<Document>, WriteError> {
         let fleet_id = documents.effective_fleet_id().or_else(|| {
             self.can_generate_fleet_id()
-                .then(|| FleetId::generate(self.view.known_count(), entropy))
+                .then(|| FleetId::generate(self.view.member_count(), entropy))
         });
         let append = || {
             documents.append(self.kind(), |newest| {
                 if !still_leads(self.term)
+                    || (self.needs_quorum()
+                        && self.view.voting.roll.voters != documents.roll().voters)
                     || newest.is_some_and(|newest| newest.revision.term > self.term)
                 {
                     return Err(WriteError::Superseded);
@@ -246,19 +296,14 @@ impl PendingWrite {
     }
 
     /// Returns the receipt of the write. `acknowledged_by` lists the peers that acknowledged `document`.
-    pub fn finish(
-        &self,
-        document: &Document,
-        view: &View,
-        acknowledged_by: Vec<NodeId>,
-    ) -> WriteReceipt {
+    pub fn finish(&self, document: &Document, acknowledged_by: Vec<NodeId>) -> WriteReceipt {
         let mut stored_by = acknowledged_by;
         stored_by.push(self.local_id.clone());
         stored_by.sort();
         WriteReceipt {
             header: document.header().clone(),
-            committed: view.forms_quorum(&stored_by),
-            known_members: view.known_count(),
+            committed: self.view.forms_quorum(&stored_by),
+            known_members: self.view.known_count(),
             stored_by,
         }
     }
@@ -289,7 +334,7 @@ impl PendingWrite {
     /// Builds the error for a write in which too few peers responded, although enough appeared live.
     fn too_few_responses(
         &self,
-        responder_count: usize,
+        responders: &[&NodeId],
         responses: &[(NodeId, HeadsResponse)],
     ) -> WriteError {
         let mut missing = self.view.absent(self.now_ms);
@@ -307,7 +352,14 @@ impl PendingWrite {
             });
         }
         WriteError::NoQuorum {
-            live: responder_count,
+            live: responders
+                .iter()
+                .filter(|id| {
+                    self.view
+                        .member(id)
+                        .is_some_and(|member| self.view.votes(member))
+                })
+                .count(),
             known: self.view.known_count(),
             missing,
         }
@@ -371,18 +423,29 @@ impl Push {
     }
 }
 
-/// Returns a revision's replication status. `acknowledged` are the nodes that confirmed the leader's push, and
-/// `head_holders` are the nodes that report the revision as their head. The revision is committed if a quorum
-/// acknowledged it, or if it is the head of every member.
+/// Returns a revision's replication status. `receipt` is this leader's last write of the document, and `head_holders`
+/// are the nodes that report the revision as their head.
+///
+/// The revision is committed if a quorum acknowledged it, or if no node can have a higher one. That requires it to be the
+/// head of every member, and not to predate a removal, because the removed node may return.
 pub fn replication_status(
     view: &View,
-    acknowledged: &BTreeSet<NodeId>,
+    revision_id: RevisionId,
+    receipt: Option<&WriteReceipt>,
     head_holders: &BTreeSet<NodeId>,
 ) -> ReplicationStatus {
+    let receipt = receipt.filter(|receipt| receipt.header.id == revision_id);
+    let acknowledged = receipt.iter().flat_map(|receipt| &receipt.stored_by);
+    let acknowledged = acknowledged.filter(|id| view.member(id).is_some());
+    let nodes: BTreeSet<_> = acknowledged.chain(head_holders).cloned().collect();
+    let last_removal = view.voting.roll.last_removal;
+    let predates_removal =
+        last_removal.is_some_and(|removal| revision_id.revision.term < removal.revision.term);
     ReplicationStatus {
-        nodes: acknowledged.union(head_holders).cloned().collect(),
+        nodes: nodes.into_iter().collect(),
         known_members: view.known_count(),
-        is_committed: view.forms_quorum(acknowledged) || view.includes_all_members(head_holders),
+        is_committed: receipt.is_some_and(|receipt| receipt.committed)
+            || (!predates_removal && view.includes_all_members(head_holders)),
     }
 }
 

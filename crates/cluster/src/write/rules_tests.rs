@@ -54,6 +54,8 @@ fn fleet_view(names: &[&str], term: Term) -> Arc<View> {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: crate::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus::from_role(&Role::Leader(term), &local_id(), term),
     })
 }
@@ -194,8 +196,11 @@ fn revision_is_not_committed_merely_because_a_majority_has_it() {
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
 
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
-    let (acknowledged, holders) = (ids(&["a"]), ids(&["a", "c"]));
-    let status = replication_status(&first_view, &acknowledged, &holders);
+    let status_with = |view: &View, acknowledged: &[&str], holders: &[&str]| {
+        let receipt = begin_write(&first_view).finish(&first, Vec::from_iter(ids(acknowledged)));
+        replication_status(view, first.revision_id(), Some(&receipt), &ids(holders))
+    };
+    let status = status_with(&first_view, &[], &["a", "c"]);
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
 
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
@@ -206,8 +211,13 @@ fn revision_is_not_committed_merely_because_a_majority_has_it() {
     assert!(c.is_conflict(DocumentKind::Spec, first.revision_id()));
 
     // A revision is committed if it is the newest on all nodes, or if a quorum acknowledged it to its leader.
-    assert!(replication_status(&first_view, &ids(&["a"]), &ids(&names)).is_committed);
-    assert!(replication_status(&first_view, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
+    assert!(status_with(&first_view, &[], &names).is_committed);
+    assert!(status_with(&first_view, &["b"], &["a"]).is_committed);
+
+    // A node that was removed in a later term may return with a higher revision.
+    let mut view = View::clone(&first_view);
+    Arc::make_mut(&mut view.voting.roll).last_removal = Some(later.revision_id());
+    assert!(!status_with(&view, &[], &names).is_committed);
 }
 
 #[test]
@@ -301,12 +311,12 @@ fn fleet_id_is_persisted_once_a_quorum_stores_it() {
     assert!(generated.is_some());
 
     // The node persists the fleet ID only once a quorum has stored a revision with it. Until then, writes reuse the ID.
-    let uncommitted = first.finish(&document, &view, Vec::new());
+    let uncommitted = first.finish(&document, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
     assert_eq!(documents.fleet_id(), None);
     let (second, document) = write(&view, UNFORCED);
     assert_eq!(document.header().fleet_id, generated);
-    let committed = second.finish(&document, &view, vec![NodeId::new("b").unwrap()]);
+    let committed = second.finish(&document, vec![NodeId::new("b").unwrap()]);
     second.commit_fleet_id(&documents, &committed).unwrap();
     assert_eq!(documents.fleet_id(), generated);
 
@@ -326,7 +336,7 @@ fn forced_write_does_not_prepare_the_term() {
         };
         let (write, _first_step) =
             PendingWrite::begin(&local_id(), request, &view, None, 0).unwrap();
-        write.prepares_term()
+        write.prepared().is_some()
     };
     assert!(!prepares_term(DocumentKind::Spec, FORCED));
     assert!(prepares_term(DocumentKind::Spec, UNFORCED));

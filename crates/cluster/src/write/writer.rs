@@ -18,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 use super::catch_up::CatchUp;
 use super::push::{OutgoingRevision, PushQueue};
 use super::rules::{
-    HeadsResponse, PendingWrite, PushStatus, WriteStep, live_peers, replication_status,
+    HeadsResponse, Mandate, PendingWrite, PushStatus, WriteStep, expected_store, live_peers,
+    replication_status, with_stored_voters,
 };
 use super::{ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
 use crate::clock::{self, now_ms};
@@ -32,6 +33,7 @@ use crate::storage::offload;
 use crate::terms::is_far_above;
 use crate::view::View;
 use crate::vote::TermVote;
+use crate::voters::{QUORUM_DOCUMENTS, VoterChange, VoterStep, VoterTask};
 
 /// The delay before a temporarily unavailable peer is queried again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -46,21 +48,16 @@ pub(crate) struct Writer {
     pub(crate) view: watch::Receiver<Arc<View>>,
     /// The timeout of each request to a peer. It also limits how long a write is retried.
     pub(crate) push_timeout: Duration,
-    /// For each document, the last term that this leader prepared. A write holds the document's mutex until it has
+    /// For each document, the last mandate that this leader prepared. A write holds the document's mutex until it has
     /// finished, so the writes of one document never overlap.
-    pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
+    pub(crate) prepared: [Mutex<Option<Mandate>>; DocumentKind::ALL.len()],
+    pub(crate) voter_task: parking_lot::Mutex<VoterTask>,
     /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
-    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, LastWrite>>,
+    /// The receipt of this node's last write of each document.
+    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, WriteReceipt>>,
     pub(crate) pushes: Arc<PushQueue>,
     pub(crate) stop: CancellationToken,
-}
-
-/// The last revision of a document that this node wrote, and the nodes that acknowledged it.
-#[derive(Debug)]
-pub(crate) struct LastWrite {
-    revision_id: RevisionId,
-    stored_by: Vec<NodeId>,
 }
 
 impl Writer {
@@ -100,13 +97,28 @@ impl Writer {
     pub(crate) async fn require_newest(&self, kinds: &[DocumentKind]) -> Result<(), WriteError> {
         // The attempt is repeated after a re-election, because another leader may have written in between.
         loop {
-            let role = self.view().leadership.role.clone();
-            let barriers = kinds.iter().map(|kind| self.prepare_term(*kind, &role));
+            let view = self.view();
+            let barriers = kinds.iter().map(|kind| self.prepare_term(*kind, &view));
             for result in join_all(barriers).await {
                 result?;
             }
-            if self.view().leadership.role == role {
+            if self.view().leadership.role == view.leadership.role {
                 return Ok(());
+            }
+        }
+    }
+
+    /// See [`Cluster::next_voter_change`](crate::Cluster::next_voter_change).
+    pub(crate) async fn next_voter_change(&self) -> Result<Option<VoterChange>, WriteError> {
+        loop {
+            let step = self.voter_task.lock().next(&self.view());
+            match step {
+                VoterStep::Wait => return Ok(None),
+                VoterStep::Write(change) => return Ok(Some(change)),
+                VoterStep::Read(mandate) => {
+                    self.require_newest(&QUORUM_DOCUMENTS).await?;
+                    self.voter_task.lock().on_read(&self.documents, mandate);
+                }
             }
         }
     }
@@ -119,7 +131,7 @@ impl Writer {
     ) -> bool {
         let term = self.view().leadership.term;
         // Earlier promises do not show that this node still leads.
-        *self.prepared_term(kind).lock().await = None;
+        *self.prepared(kind).lock().await = None;
         if self.require_newest(&[kind]).await.is_err() {
             return false;
         }
@@ -127,9 +139,9 @@ impl Writer {
         head == read || head.is_some_and(|head| head.revision.term == term)
     }
 
-    async fn prepare_term(&self, kind: DocumentKind, role: &Role) -> Result<(), WriteError> {
-        let prepared_term = *self.prepared_term(kind).lock().await;
-        if prepared_term.is_some_and(|term| *role == Role::Leader(term)) {
+    async fn prepare_term(&self, kind: DocumentKind, view: &View) -> Result<(), WriteError> {
+        let is_prepared = *self.prepared(kind).lock().await == Some(Mandate::of(view));
+        if is_prepared && view.leadership.is_leader() {
             return Ok(());
         }
         match self.write_as_leader(WriteRequest::read_barrier(kind)).await {
@@ -138,8 +150,8 @@ impl Writer {
         }
     }
 
-    fn prepared_term(&self, kind: DocumentKind) -> &Mutex<Option<Term>> {
-        let [spec, endpoints, overrides, secrets, blocks] = &self.prepared_terms;
+    fn prepared(&self, kind: DocumentKind) -> &Mutex<Option<Mandate>> {
+        let [spec, endpoints, overrides, secrets, blocks] = &self.prepared;
         match kind {
             DocumentKind::Spec => spec,
             DocumentKind::Endpoints => endpoints,
@@ -150,15 +162,16 @@ impl Writer {
     }
 
     async fn write_as_leader(&self, request: WriteRequest) -> Result<WriteReceipt, WriteError> {
-        let mut prepared_term = self.prepared_term(request.kind).lock().await;
+        let mut prepared = self.prepared(request.kind).lock().await;
         let deadline = tokio::time::Instant::now() + self.push_timeout;
         loop {
             let view = self.view();
-            let result = self
-                .write_once(request.clone(), &view, &mut prepared_term)
-                .await;
+            let result = self.write_once(request.clone(), &view, &mut prepared).await;
             if !matches!(result, Err(WriteError::Superseded)) {
                 return result;
+            }
+            if self.documents.roll().voters != view.voting.roll.voters {
+                continue;
             }
             let is_reelected = self
                 .wait_for_reelection(view.leadership.term, deadline)
@@ -193,15 +206,15 @@ impl Writer {
         &self,
         request: WriteRequest,
         view: &Arc<View>,
-        prepared_term: &mut Option<Term>,
+        prepared: &mut Option<Mandate>,
     ) -> Result<WriteReceipt, WriteError> {
         let (write, mut step) =
-            PendingWrite::begin(&self.local_id, request, view, *prepared_term, now_ms())?;
+            PendingWrite::begin(&self.local_id, request, view, prepared.as_ref(), now_ms())?;
         loop {
             step = match step {
                 WriteStep::RequestHeads { peers } => self.collect_heads(&write, &peers).await,
-                WriteStep::Fetch { from } => {
-                    write.on_fetched(self.fetch(&from, write.kind()).await)
+                WriteStep::Fetch { from, kind } => {
+                    write.on_fetched(kind, self.fetch(&from, kind).await)
                 }
                 WriteStep::Reject { error, later_term } => {
                     if let Some(later) = later_term {
@@ -212,13 +225,12 @@ impl Writer {
                 WriteStep::Append => break,
             };
         }
-        if write.prepares_term() {
-            *prepared_term = Some(write.term());
-        }
+        *prepared = write.prepared().or(prepared.take());
 
         let write = Arc::new(write);
         let revision = self.append(&write).await?;
         let receipt = self.push(&write, revision).await;
+        self.voter_task.lock().on_written(&self.documents, &receipt);
 
         // If this write has established the fleet's ID, persist the ID. A failure to do so does not fail the write.
         let documents = Arc::clone(&self.documents);
@@ -238,8 +250,9 @@ impl Writer {
         }
         // Starting the vote writes this node's own promise to disk, so it runs on a blocking thread.
         let documents = Arc::clone(&self.documents);
-        let local_id = self.local_id.clone();
-        let start = move || TermVote::start(&local_id, &view, term, live_peers(&view), &documents);
+        let (local_id, voters) = (self.local_id.clone(), Arc::clone(&view));
+        let start =
+            move || TermVote::start(&local_id, &voters, term, live_peers(&voters), &documents);
         let mut vote = match offload(start).await {
             Some(Ok(vote)) => vote,
             Some(Err(HandlerError::LaterTerm(later))) => {
@@ -249,7 +262,7 @@ impl Writer {
             Some(Err(_)) | None => return false,
         };
 
-        let mut responses = self.request_heads(&vote.pending(), term);
+        let mut responses = self.request_heads(&view, &vote.pending(), term);
         while vote.outcome().is_none()
             && let Some((id, response)) = responses.next().await
         {
@@ -264,8 +277,8 @@ impl Writer {
     }
 
     /// Waits for the writes in progress, and blocks new writes until the guards are dropped.
-    pub(crate) async fn block_writes(&self) -> Vec<MutexGuard<'_, Option<Term>>> {
-        join_all(self.prepared_terms.iter().map(Mutex::lock)).await
+    pub(crate) async fn block_writes(&self) -> Vec<MutexGuard<'_, Option<Mandate>>> {
+        join_all(self.prepared.iter().map(Mutex::lock)).await
     }
 
     /// Returns the replication status of a revision. A node counts as having the revision if it acknowledged this
@@ -286,20 +299,12 @@ impl Writer {
         }
 
         let acknowledged = self.acknowledged.lock();
-        let stored_by: &[NodeId] = match acknowledged.get(&kind) {
-            Some(last_write) if last_write.revision_id == revision_id => &last_write.stored_by,
-            _ => &[],
-        };
-        // Ignore nodes that have been removed from the fleet since the write.
-        let acknowledging_nodes = stored_by
-            .iter()
-            .filter(|id| view.member(id).is_some())
-            .cloned();
-        replication_status(&view, &acknowledging_nodes.collect(), &head_holders)
+        replication_status(&view, revision_id, acknowledged.get(&kind), &head_holders)
     }
 
     pub(super) fn view(&self) -> Arc<View> {
-        Arc::clone(&self.view.borrow())
+        let view = Arc::clone(&self.view.borrow());
+        with_stored_voters(&view, &self.documents)
     }
 
     fn peer(&self, id: &NodeId) -> Option<PeerHandle> {
@@ -313,7 +318,10 @@ impl Writer {
     async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
         let deadline = clock::now() + self.push_timeout;
         loop {
-            let responses: Vec<_> = self.request_heads(peers, write.term()).collect().await;
+            let responses: Vec<_> = self
+                .request_heads(write.view(), peers, write.term())
+                .collect()
+                .await;
             let step = write.on_heads(&self.documents, &responses);
             let lacks_quorum = matches!(
                 step,
@@ -336,11 +344,12 @@ impl Writer {
     /// Requests the heads of `peers` concurrently, and yields the responses as they arrive.
     pub(super) fn request_heads(
         &self,
+        view: &View,
         peers: &[NodeId],
         term: Term,
     ) -> FuturesUnordered<impl Future<Output = (NodeId, HeadsResponse)> + use<>> {
         let requests = peers.iter().filter_map(|id| {
-            let mut peer = self.peer(id)?;
+            let mut peer = self.peer(id)?.expecting(expected_store(view, id));
             let id = id.clone();
             Some(async move { (id, peer.heads(term).await) })
         });
@@ -387,9 +396,11 @@ impl Writer {
     async fn push(&self, write: &PendingWrite, revision: OutgoingRevision) -> WriteReceipt {
         let deadline =
             tokio::time::Instant::now() + self.push_timeout + revision.expected_transfer_time();
-        let (view, revision) = (self.view(), Arc::new(revision));
-        let spawn = |peer| self.spawn_push(peer, Arc::clone(&revision));
-        let mut pushes: FuturesUnordered<_> = live_peers(&view).into_iter().map(spawn).collect();
+        let (view, revision) = (write.view(), Arc::new(revision));
+        let spawn =
+            |peer| self.spawn_push(expected_store(view, &peer), peer, Arc::clone(&revision));
+        let mut pushes: FuturesUnordered<_> =
+            live_peers(&self.view()).into_iter().map(spawn).collect();
         let (mut stored, mut unavailable) = (Vec::new(), Vec::new());
         let has_quorum = |stored: &[NodeId], others: &[NodeId]| {
             view.forms_quorum(stored.iter().chain(others).chain([&self.local_id]))
@@ -425,14 +436,10 @@ impl Writer {
         self.pushes.forget_finished();
 
         let document = &revision.document;
-        let receipt = write.finish(document, &view, stored);
-        self.acknowledged.lock().insert(
-            document.kind(),
-            LastWrite {
-                revision_id: document.revision_id(),
-                stored_by: receipt.stored_by.clone(),
-            },
-        );
+        let receipt = write.finish(document, stored);
+        self.acknowledged
+            .lock()
+            .insert(document.kind(), receipt.clone());
         receipt
     }
 }

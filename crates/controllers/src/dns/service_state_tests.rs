@@ -59,6 +59,8 @@ fn leader_state(others: Vec<Member>) -> ServiceState {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(3)),
             leader: None,

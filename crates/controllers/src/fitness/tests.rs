@@ -81,6 +81,8 @@ fn view_of(edit_local: fn(&mut NodeReport), edit_peer: fn(&mut NodeReport)) -> V
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(1)),
             leader: NodeId::new("a").ok(),

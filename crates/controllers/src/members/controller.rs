@@ -1,20 +1,18 @@
-//! The leader task that maintains the membership: it readmits nodes that return, and removes those that are permanently
-//! gone.
-//!
-//! A node that joins is *new* until a leader with a quorum has confirmed it as an *established* member. A quorum must
-//! include at least half of the established members. *Readmitting* a node deletes its removal from the overrides.
+//! The leader task that maintains the membership: it writes the changes of the voters that the cluster asks for, readmits
+//! nodes that return, and removes those that are permanently gone. *Readmitting* a node deletes its removal from the
+//! overrides.
 //!
 //! A removal needs a quorum, so that the two sides of a partition cannot remove each other.
 //!
-//! There is one exception. If most machines were replaced by new nodes, too few established members remain for a
-//! quorum. The leader then still removes the members that EC2 reports as terminated, because a terminated instance
-//! cannot be running on the other side of a partition.
+//! There is one exception. If most machines were replaced by new nodes, too few voters remain for a quorum. The leader
+//! then still removes the members that EC2 reports as terminated, because a terminated instance cannot be running on the
+//! other side of a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_aws::Ec2Factory;
-use hafleet_cluster::{View, WriteError};
+use hafleet_cluster::{View, VoterChange, WriteError, WriteReceipt};
 use hafleet_model::overrides::{Provenance, Removal, RemovalReason};
 use hafleet_model::{Overrides, Term, with_causes};
 use hafleet_state::{
@@ -40,6 +38,8 @@ pub struct MembersController {
     /// How long a dead node remains a member before it is removed.
     retention: Duration,
     clock_jumps: ClockJumpDetector,
+    /// An uncommitted write changes the view, and so wakes this task. Without this delay, it would be repeated at once.
+    voters_retry_at: Instant,
 }
 
 impl MembersController {
@@ -50,6 +50,7 @@ impl MembersController {
             terminations: TerminationTracker::new(ec2),
             retention,
             clock_jumps: ClockJumpDetector::default(),
+            voters_retry_at: Instant::now(),
         }
     }
 
@@ -88,33 +89,71 @@ impl MembersController {
                 let force = true;
                 self.apply(&change, force).await
             }
-            None => Outcome::Idle("no quorum: too few established members are live"),
+            None => Outcome::Idle("no quorum: too few voters are live"),
         }
     }
 
     /// Writes `change` to the overrides. With `force`, the write needs no quorum.
     async fn apply(&self, change: &MembershipChange, force: bool) -> Outcome {
         tracing::info!(step = ?change, "changing the fleet's membership");
-        let author = self.author();
-        let rewrite = |stored: &Overrides| Ok(updated_overrides(stored, change, &author, now_ms()));
-        let write_author = Author {
-            name: &author,
-            force,
-        };
-        match self.fleet.overrides.rewrite(write_author, rewrite).await {
-            // More changes may be due, so run again immediately.
-            Ok(_) => Outcome::Deferred {
-                until: Instant::now(),
-                reason: "more nodes may need to be readmitted or removed",
-            },
-            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
-                Outcome::Idle("another node has become the leader")
-            }
-            Err(UpdateError::Write(WriteError::NoQuorum { .. })) => {
-                Outcome::Idle("removing a node requires a quorum")
-            }
-            Err(error) => Outcome::Failed(with_causes(&error)),
+        let name = &self.author();
+        let author = Author { name, force };
+        let rewrite = |stored: &Overrides| Ok(updated_overrides(stored, change, author, now_ms()));
+        outcome_of(self.fleet.overrides.rewrite(author, rewrite).await, force)
+    }
+
+    async fn change_voters(&mut self, change: &VoterChange) -> Outcome {
+        if Instant::now() < self.voters_retry_at {
+            let (until, reason) = (self.voters_retry_at, "the last change was not committed");
+            return Outcome::Deferred { until, reason };
         }
+        let (comment, force) = (change.comment(), change.force);
+        tracing::info!(force, "{comment}");
+        let rewrite = |stored: &Overrides| {
+            Ok((stored.voters == *change.from).then(|| {
+                let voters = change.to.clone();
+                OverridesUpdate::new(
+                    Overrides {
+                        voters,
+                        ..stored.clone()
+                    },
+                    comment.clone(),
+                )
+            }))
+        };
+        let name = &self.author();
+        let written = self
+            .fleet
+            .overrides
+            .rewrite(Author { name, force }, rewrite)
+            .await;
+        if !force && matches!(&written, Ok(Some(receipt)) if !receipt.committed) {
+            self.voters_retry_at = Instant::now() + UNCOMMITTED_RETRY_DELAY;
+        }
+        outcome_of(written, force)
+    }
+}
+
+fn outcome_of(written: Result<Option<WriteReceipt>, UpdateError>, is_forced: bool) -> Outcome {
+    match written {
+        Ok(Some(receipt)) if receipt.committed || is_forced => Outcome::Deferred {
+            until: Instant::now(),
+            reason: "more membership changes may be due",
+        },
+        Ok(_) => Outcome::defer(
+            UNCOMMITTED_RETRY_DELAY,
+            "waiting for a quorum to store the last change",
+        ),
+        Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
+            Outcome::defer(
+                UNCOMMITTED_RETRY_DELAY,
+                "another node may have become the leader",
+            )
+        }
+        Err(UpdateError::Write(WriteError::NoQuorum { .. })) => {
+            Outcome::Idle("removing a node requires a quorum")
+        }
+        Err(error) => Outcome::Failed(with_causes(&error)),
     }
 }
 
@@ -133,11 +172,16 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
+        match self.fleet.cluster.next_voter_change().await {
+            Ok(Some(change)) => return self.change_voters(&change).await,
+            Ok(None) => {}
+            Err(error) => return outcome_of(Err(error.into()), false),
+        }
         // Read the view again, because the `View` argument may be stale. The view may have changed after the argument
         // was read, but before `observe` marked the view as seen. Such a change does not wake this task again.
         let view = self.fleet.view();
         if view.lacks_established_quorum() {
-            // Most members are live, but too few of the live members are established.
+            // Most members are live, but too few of them vote.
             return self.recover_quorum().await;
         }
         if !view.has_quorum() {
@@ -167,7 +211,7 @@ impl LeaderTask for MembersController {
 fn updated_overrides(
     stored: &Overrides,
     change: &MembershipChange,
-    author: &str,
+    author: Author<'_>,
     now_ms: i64,
 ) -> Option<OverridesUpdate> {
     let mut overrides = stored.clone();
@@ -191,7 +235,7 @@ fn updated_overrides(
                 RemovalReason::Left | RemovalReason::Forgotten => reason.as_str(),
             };
             let provenance = Provenance {
-                author: author.to_owned(),
+                author: author.name.to_owned(),
                 comment: comment.to_owned(),
                 since_ms: now_ms,
                 until_ms: None,
@@ -202,6 +246,9 @@ fn updated_overrides(
                 provenance,
             };
             overrides.remove(node.clone(), removal);
+            if author.force {
+                overrides.voters.evict(node);
+            }
             format!("forget {node}: {comment}")
         }
     };

@@ -6,3 +6,4 @@ pub mod departure;
 mod instances;
 pub mod leave;
 mod plan;
+pub(crate) mod removal;

@@ -9,8 +9,8 @@ use hafleet_model::overrides::{Removal, RemovalReason};
 
 use crate::instance::Ec2Instance;
 
-/// A membership change that adds or removes one node. A quorum stores each change before the next change starts, so
-/// that quorums of the old and the new membership always overlap.
+/// A change to the removed nodes. A quorum stores each change before the next change starts, so that the old and the
+/// new quorums overlap even if the voters are inferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MembershipChange {
     /// Readmits a removed node that has returned.
@@ -66,9 +66,10 @@ pub(crate) fn removal_restoring_quorum(
     let is_terminated =
         |member: &Member| is_dead_member(member) && terminated.contains(&member.report.id);
     let first = view.members.iter().find(|member| is_terminated(member))?;
-    let mut remaining = view.clone();
-    remaining.members.retain(|member| !is_terminated(member));
-    remaining.has_quorum().then(|| MembershipChange::Remove {
+    let gone = view.members.iter().filter(|member| is_terminated(member));
+    let remaining = view.without(&gone.map(|member| member.report.id.clone()).collect());
+    // If no voter remains, the leader becomes one.
+    (remaining.has_quorum() || remaining.known_count() == 0).then(|| MembershipChange::Remove {
         node: first.report.id.clone(),
         generation: first.report.generation,
         reason: RemovalReason::Terminated,

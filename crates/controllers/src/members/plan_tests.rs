@@ -65,6 +65,8 @@ fn view_of(members: Vec<Member>) -> View {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: Some(id("a")),
@@ -177,6 +179,8 @@ fn dead_instances_lists_only_dead_nodes_on_ec2() {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: hafleet_cluster::Role::Leader(Term(1)),
             leader: None,

@@ -90,16 +90,19 @@ pub(crate) fn rewrite(
             true
         }
         // `Forget` removes a dead node from the fleet on an admin's request.
-        OverrideChange::Forget { node } => match targets.node(node) {
-            _ if active.removed.contains_key(node) => false,
-            None => return Err(unknown_node(node, targets)),
-            Some(target) if target.is_live => return Err(Failure::NodeLive(node.clone())),
-            Some(target) => {
-                let removal = context.removal(target.generation, RemovalReason::Forgotten);
-                active.remove(node.clone(), removal);
-                true
-            }
-        },
+        OverrideChange::Forget { node } => {
+            let is_new_removal = match targets.node(node) {
+                _ if active.removed.contains_key(node) => false,
+                None => return Err(unknown_node(node, targets)),
+                Some(target) if target.is_live => return Err(Failure::NodeLive(node.clone())),
+                Some(target) => {
+                    let removal = context.removal(target.generation, RemovalReason::Forgotten);
+                    active.remove(node.clone(), removal);
+                    true
+                }
+            };
+            (write.intent.force && active.voters.evict(node)) || is_new_removal
+        }
         // `Leave` removes a node from the fleet on that node's own request.
         OverrideChange::Leave { node, generation } => {
             if !targets.has_other_live_node(node, &active.removed) {
@@ -107,6 +110,9 @@ pub(crate) fn rewrite(
             }
             let removal = context.removal(*generation, RemovalReason::Left);
             active.remove(node.clone(), removal);
+            if write.intent.force {
+                active.voters.evict(node);
+            }
             true
         }
         OverrideChange::Dismiss { kind, revision } => {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::join_all;
 use hafleet_api::call::{RpcResult, caller, required, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
@@ -21,6 +21,7 @@ use tonic::{Request, Response};
 
 use super::targets::{KnownNode, KnownServers, OverrideTargets};
 use super::{change, maintenance};
+use crate::members::removal;
 
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -243,18 +244,16 @@ pub(crate) async fn write_override(
     local.fleet.require_leader()?;
     let intent = &write.intent;
     let overrides = &local.fleet.overrides;
-    let changes_membership = matches!(
-        write.change,
-        OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
-    );
-    let needs_confirmation = changes_membership && !intent.force;
-    let lock = needs_confirmation.then(|| local.fleet.membership_lock.lock());
-    let _lock = OptionFuture::from(lock).await;
-    if needs_confirmation && !overrides.ensure_committed(&intent.author).await {
-        let message = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
-             override; nothing was written, try again";
-        return Err(Failure::TimedOut(message.to_owned()).into());
-    }
+    let removed = match &write.change {
+        OverrideChange::Forget { node } | OverrideChange::Leave { node, .. } if !intent.force => {
+            Some(node)
+        }
+        _ => None,
+    };
+    let lock = match removed {
+        Some(node) => Some(removal::begin(&local.fleet, node, &intent.author).await?),
+        None => None,
+    };
     let targets = OverrideTargets {
         disabled_before_adoption,
         ..override_targets(local)
@@ -264,8 +263,16 @@ pub(crate) async fn write_override(
         let active = stored.clone().without_expired(now_ms);
         change::rewrite(active, &write, &targets, now_ms)
     };
-    let written = overrides.rewrite(Author::from_intent(intent), rewrite);
-    if let Some(written) = written.await? {
+    let written = overrides
+        .rewrite(Author::from_intent(intent), rewrite)
+        .await?;
+    drop(lock);
+    if let Some(node) = removed
+        && written.as_ref().is_none_or(|written| written.committed)
+    {
+        removal::finish(&local.fleet, node).await?;
+    }
+    if let Some(written) = written {
         let mut response: Response<v1::WriteOverrideResponse> =
             WriteResult::from(written).into_response(audit);
         response.get_mut().until = expiry_time(local, &write.change);
@@ -324,6 +331,13 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
         generation: member.report.generation,
         is_live: member.liveness.is_live(),
     };
+    // A voter whose store is gone can be removed, even if this node has never seen it or its replacement is running.
+    let lost_seats = view.lost_seats().into_iter().filter(|_| !view.has_quorum());
+    let lost_voters = lost_seats.map(|id| KnownNode {
+        id: id.clone(),
+        generation: 0,
+        is_live: false,
+    });
     let conflicts = DocumentKind::ALL.into_iter().flat_map(|kind| {
         let conflicts = local.fleet.cluster.conflicts(kind);
         let revision_ids = conflicts.iter();
@@ -331,7 +345,9 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
         revision_ids.collect::<Vec<_>>()
     });
     OverrideTargets {
-        nodes: view.members.iter().map(to_known_node).collect(),
+        nodes: lost_voters
+            .chain(view.members.iter().map(to_known_node))
+            .collect(),
         servers: known_servers(local),
         conflicts: conflicts.collect(),
         disabled_before_adoption: None,

@@ -97,6 +97,8 @@ mod tests {
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
             founding_seeds: Vec::new(),
+            voting: hafleet_cluster::Voting::default(),
+            foreign_nodes: Vec::new(),
             leadership: LeadershipStatus {
                 role: Role::Leader(Term(1)),
                 leader: None,

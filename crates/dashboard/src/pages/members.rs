@@ -32,7 +32,7 @@ pub(crate) async fn page(
                     td {
                         @if !is_live(node) { span.state.is-warn { "dead" } " " (node.liveness_reason) }
                         @else if node.leader { "leader" } @else { "live" }
-                        @if node.removed { ", removed" }
+                        @if node.removed { ", removed" } @else if node.votes == Some(false) { ", not voting" }
                         @if node.drained.is_some() { " " span.state.is-hand { "drained" } }
                         @if let Some(description) = progress.get(node.id.as_str()) { " " (description) }
                     }

@@ -34,8 +34,8 @@ pub(super) struct RolloutState {
     /// The revision from which the cached `overrides` were parsed.
     overrides_id: Option<RevisionId>,
     overrides: Arc<Overrides>,
-    /// The revision of the overrides that this node wrote last, and the nodes that acknowledged that write.
-    last_write: Option<(RevisionId, BTreeSet<NodeId>)>,
+    /// This node's last write of the overrides.
+    last_write: Option<WriteReceipt>,
     pending_spec: Option<PendingSpec>,
     /// The command that waits for a read barrier on the overrides, with its write ID.
     deferred_command: Option<(u64, RolloutCommand)>,
@@ -138,7 +138,7 @@ impl NodeProcess {
         }
 
         let is_replace = matches!(command, RolloutCommand::Replace { .. });
-        if is_replace && !self.has_prepared_term(DocumentKind::Overrides) {
+        if is_replace && !self.has_prepared(DocumentKind::Overrides) {
             self.rollout_state.deferred_command = Some((write_id, command.clone()));
             let barrier = WriteRequest::read_barrier(DocumentKind::Overrides);
             return self.begin_request(write_id, barrier);
@@ -231,23 +231,18 @@ impl NodeProcess {
     }
 
     /// Returns whether a quorum has stored `revision_id`, which must be this node's newest revision of the overrides.
-    fn is_committed(&self, revision_id: RevisionId) -> bool {
+    pub(super) fn is_committed(&self, revision_id: RevisionId) -> bool {
         let kind = DocumentKind::Overrides;
-        // `holders` are the nodes whose gossip shows the revision. `stored_by` are the nodes that acknowledged it.
+        // `holders` are the nodes whose gossip shows the revision.
         let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
         holders.insert(self.id.clone());
         let last_write = self.rollout_state.last_write.as_ref();
-        let last_write = last_write.filter(|(last, _)| *last == revision_id);
-        let stored_by = last_write
-            .map(|(_, nodes)| nodes.clone())
-            .unwrap_or_default();
-        write::replication_status(&self.view, &stored_by, &holders).is_committed
+        write::replication_status(&self.view, revision_id, last_write, &holders).is_committed
     }
 
     pub(super) fn record_overrides_write(&mut self, receipt: &WriteReceipt) {
         if receipt.header.kind == DocumentKind::Overrides {
-            let nodes = receipt.stored_by.iter().cloned().collect();
-            self.rollout_state.last_write = Some((receipt.header.id, nodes));
+            self.rollout_state.last_write = Some(receipt.clone());
         }
     }
 

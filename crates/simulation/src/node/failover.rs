@@ -62,7 +62,13 @@ impl NodeProcess {
                 match succession.start_vote(&self.documents) {
                     Ok(term) => {
                         for peer in peers {
-                            self.send_succession_request(peer, Request::Heads { term });
+                            self.send_succession_request(
+                                peer,
+                                Request::Heads {
+                                    term,
+                                    store_id: None,
+                                },
+                            );
                         }
                     }
                     Err(_) => self.finish_succession(SuccessionOutcome::NoQuorum),

@@ -8,6 +8,7 @@ pub(crate) mod canary;
 mod catch_up;
 mod discovery;
 mod failover;
+mod members;
 mod publisher;
 mod writes;
 
@@ -20,10 +21,10 @@ use hafleet_cluster::leadership::Role;
 use hafleet_cluster::machines::gather::{ConflictSync, GatherState};
 use hafleet_cluster::machines::repair::{RepairState, RevisionFetch};
 use hafleet_cluster::machines::succession::Succession;
-use hafleet_cluster::machines::write::{self, Push};
+use hafleet_cluster::machines::write::{self, Mandate, Push};
 use hafleet_cluster::machines::{
     Clock, Documents, LinkStatus, LocalReport, Membership, MembershipConfig, MembershipInputs,
-    PeerCallError, ResolvedSeeds, Storage, blank_report, handlers, hanging,
+    PeerCallError, ResolvedSeeds, Storage, VoterTask, blank_report, handlers, hanging,
 };
 use hafleet_cluster::{
     HISTORY_LIMIT, LinkState, MEMBER_RETENTION, RevocationQuery, StoreError, Timing, View,
@@ -38,6 +39,7 @@ use crate::packet::{CloudRequest, Packet, Reply, Request, Response, to_call_erro
 use crate::plan::Millis;
 
 use discovery::DiscoveryTask;
+pub(crate) use members::MEMBERS_WRITE_ID;
 use publisher::Publisher;
 use writes::ActiveWrite;
 pub(crate) use writes::WriteMode;
@@ -83,6 +85,8 @@ pub(crate) enum Effect {
         result: Result<WriteReceipt, WriteError>,
     },
     DocumentsChanged,
+    /// The leader has stored a membership write, and is about to push it.
+    MembersChanged,
     /// The node has become the leader through a succession.
     Elected,
     Trace(String),
@@ -99,6 +103,7 @@ enum PendingCall {
     /// Before a write, the leader fetches a newer revision from a peer.
     FetchForWrite {
         kind_index: usize,
+        fetched: DocumentKind,
     },
     Push {
         kind_index: usize,
@@ -126,8 +131,8 @@ enum PendingCall {
 #[derive(Debug)]
 pub(crate) struct ProcessConfig {
     pub(crate) index: usize,
-    /// The fleet size.
-    pub(crate) nodes: usize,
+    /// The number of nodes that found the fleet.
+    pub(crate) founders: usize,
     /// Whether the node replaces an older machine. Such a node is configured with three seeds of which two no longer
     /// exist (they are *decommissioned*).
     pub(crate) is_replacement: bool,
@@ -155,8 +160,10 @@ pub(crate) struct NodeProcess {
     pub(crate) view: Arc<View>,
     pub(crate) gossip: Gossip,
     pub(crate) links: HashMap<SocketAddr, LinkStatus>,
-    /// For each document, the term in which this leader last read the newest revision from a quorum.
-    prepared_terms: [Option<Term>; KINDS.len()],
+    /// For each document, the mandate under which this leader last read the newest revision from a quorum.
+    prepared: [Option<Mandate>; KINDS.len()],
+    voter_task: VoterTask,
+    next_change_at: Millis,
     writes: [Option<ActiveWrite>; KINDS.len()],
     /// For each document, the state machine that decides when to fetch missed revisions from peers (a *repair*).
     repairs: Vec<RepairState>,
@@ -237,8 +244,6 @@ impl NodeProcess {
             local_id: id.clone(),
             timing,
             retention: MEMBER_RETENTION,
-            // The simulated overrides never list removed nodes.
-            parse_removed: |_| None,
         };
         let membership = Membership::new(
             membership_config,
@@ -254,10 +259,15 @@ impl NodeProcess {
         let push_grace_period = interval / 4;
         let poll_interval = interval * 2;
         let repairs = KINDS.map(|kind| RepairState::new(kind, push_grace_period, poll_interval));
+        // An agent publishes nothing before its first refresh, so its first report is already complete.
+        let mut first_facts = local_report.snapshot();
+        if let Some(local) = view.local_member() {
+            first_facts.report = Arc::clone(&local.report);
+        }
         let gossip = Gossip::new(
             process_config.index,
             generation,
-            local_report.snapshot(),
+            first_facts,
             process_config.detection_timeout,
         );
 
@@ -274,7 +284,9 @@ impl NodeProcess {
             view,
             gossip,
             links: HashMap::new(),
-            prepared_terms: [None; KINDS.len()],
+            prepared: [const { None }; KINDS.len()],
+            voter_task: VoterTask::default(),
+            next_change_at: 0,
             writes: [const { None }; KINDS.len()],
             repairs: repairs.into(),
             fetches: [const { None }; KINDS.len()],
@@ -345,13 +357,14 @@ impl NodeProcess {
 
         self.query_revocations();
         self.ensure_fleet_id();
+        self.change_members(now);
         self.remove_finished_rollout(now);
         self.advance_rollout(now);
         self.catch_up();
     }
 
     fn resolved_seeds(&self) -> ResolvedSeeds {
-        let seeds = (0..self.config.nodes.min(SEED_NODES)).map(|index| {
+        let seeds = (0..self.config.founders.min(SEED_NODES)).map(|index| {
             let is_decommissioned = self.config.is_replacement && index > 0;
             let address = address(if is_decommissioned {
                 DECOMMISSIONED_OFFSET + index
@@ -421,6 +434,7 @@ impl NodeProcess {
             call,
             Request::Heads {
                 term: IMPLAUSIBLE_TERM,
+                store_id: None,
             },
         );
     }
@@ -473,10 +487,13 @@ impl NodeProcess {
         };
         match pending {
             PendingCall::Heads { kind_index, peer } => self.on_heads_reply(kind_index, peer, reply),
-            PendingCall::FetchForWrite { kind_index } => {
+            PendingCall::FetchForWrite {
+                kind_index,
+                fetched,
+            } => {
                 let adopted = self.adopt_reply(reply);
                 if let Some(active) = &self.writes[kind_index] {
-                    let step = active.write.on_fetched(adopted);
+                    let step = active.write.on_fetched(fetched, adopted);
                     self.advance_write(kind_index, step);
                 }
             }
@@ -501,7 +518,7 @@ impl NodeProcess {
 
     fn on_heads_reply(&mut self, kind_index: usize, peer: NodeId, reply: Reply) {
         let heads = reply.and_then(|response| match response {
-            Response::Heads(heads) => Ok(heads),
+            Response::Heads(heads) => Ok(self.config.injector.heads(heads, KINDS[kind_index])),
             _ => Err(unexpected_response()),
         });
         if let Some(active) = &mut self.writes[kind_index] {
@@ -536,12 +553,14 @@ impl NodeProcess {
             return;
         };
         let reply = match request {
-            Request::Heads { term } => handlers::heads(&self.documents, &caller, term)
+            Request::Heads { term, store_id } => handlers::check_store(&self.documents, store_id)
+                .and_then(|()| handlers::heads(&self.documents, &caller, term))
                 .map(Response::Heads)
                 .map_err(to_call_error),
             Request::Push {
                 term,
                 fleet_id,
+                store_id,
                 document,
                 ancestry,
             } => {
@@ -552,7 +571,8 @@ impl NodeProcess {
                     term,
                     fleet_id,
                 };
-                let stored = handlers::check_leader(&self.documents, &self.view, &caller)
+                let stored = handlers::check_store(&self.documents, store_id)
+                    .and_then(|()| handlers::check_leader(&self.documents, &self.view, &caller))
                     .and_then(|()| handlers::store(&self.documents, leader, document, &ancestry));
                 self.log(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
                 self.effects.push(Effect::DocumentsChanged);

@@ -111,7 +111,12 @@ impl NodeProcess {
             match self.linked_peer(&peer) {
                 Some(to) => self.call_peer(
                     to,
-                    Request::Heads { term },
+                    Request::Heads {
+                        term,
+                        store_id: hafleet_cluster::machines::write::expected_store(
+                            &self.view, &peer,
+                        ),
+                    },
                     VOTE_TIMEOUT,
                     PendingCall::Vote(peer),
                 ),

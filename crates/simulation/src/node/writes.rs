@@ -9,12 +9,12 @@
 use std::sync::Arc;
 
 use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::write::{PendingWrite, Push, PushStatus, WriteStep};
+use hafleet_cluster::machines::write::{Mandate, PendingWrite, Push, PushStatus, WriteStep};
 use hafleet_cluster::machines::{RepairError, write};
-use hafleet_cluster::{Expect, View, WriteRequest};
+use hafleet_cluster::{Expect, WriteRequest};
 use hafleet_model::{Attachments, Document, DocumentKind, NodeId, RevisionId, Term};
 
-use super::{Effect, KINDS, NodeProcess, PendingCall, unexpected_response};
+use super::{Effect, KINDS, MEMBERS_WRITE_ID, NodeProcess, PendingCall, unexpected_response};
 use crate::packet::{Reply, Request, Response};
 use crate::plan::Millis;
 
@@ -31,8 +31,8 @@ pub(super) struct ActiveWrite {
     pub(super) pending_replies: usize,
     pub(super) heads: Vec<(NodeId, write::HeadsResponse)>,
     pub(super) stored_by: Vec<NodeId>,
-    /// The new revision, and the membership view when it was appended. `None` until the push phase starts.
-    pub(super) pushed: Option<(Arc<Document>, Arc<View>)>,
+    /// The new revision. `None` until the push phase starts.
+    pub(super) pushed: Option<Arc<Document>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,9 +58,10 @@ impl NodeProcess {
         kind_index.is_some_and(|kind_index| self.writes[kind_index].is_some())
     }
 
-    pub(super) fn has_prepared_term(&self, kind: DocumentKind) -> bool {
-        let mut prepared = KINDS.into_iter().zip(self.prepared_terms);
-        prepared.any(|entry| entry == (kind, Some(self.view.leadership.term)))
+    pub(super) fn has_prepared(&self, kind: DocumentKind) -> bool {
+        let mandate = Mandate::of(&write::with_stored_voters(&self.view, &self.documents));
+        let mut prepared = KINDS.into_iter().zip(&self.prepared);
+        prepared.any(|(other, prepared)| other == kind && prepared.as_ref() == Some(&mandate))
     }
 
     pub(super) fn begin_conditional_write(
@@ -97,12 +98,11 @@ impl NodeProcess {
 
         let now_ms = self.config.clock.now_ms();
         let injector = self.config.injector;
-        let term = self.view.leadership.term;
-        let view = injector.view_for_write(&self.view);
+        let view = injector.view_for_write(&write::with_stored_voters(&self.view, &self.documents));
         // A write first collects the peers' heads, unless an earlier write of this document has already *prepared* the
-        // term by doing so. `PendingWrite::prepares_term` defines which writes count.
-        let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
-        let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
+        // term by doing so. `PendingWrite::prepared` defines which writes count.
+        let prepared = injector.prepared(self.prepared[kind_index].clone(), &view);
+        let started = PendingWrite::begin(&self.id, request, &view, prepared.as_ref(), now_ms);
         match started {
             Err(error) => self.effects.push(Effect::WriteFinished {
                 id,
@@ -145,7 +145,6 @@ impl NodeProcess {
         let Some(mut active) = self.writes[kind_index].take() else {
             return;
         };
-        let kind = active.write.kind();
         match step {
             WriteStep::RequestHeads { peers } => {
                 let term = active.write.term();
@@ -153,13 +152,16 @@ impl NodeProcess {
                     .into_iter()
                     .filter_map(|peer| Some((self.linked_peer(&peer)?, peer)));
                 let targets: Vec<_> = targets.collect();
+                let view = Arc::clone(active.write.view());
                 active.pending_replies = targets.len();
+                active.heads.clear();
                 self.writes[kind_index] = Some(active);
                 if targets.is_empty() {
                     self.on_heads_collected(kind_index);
                 }
                 for (peer_index, peer) in targets {
-                    let request = Request::Heads { term };
+                    let store_id = write::expected_store(&view, &peer);
+                    let request = Request::Heads { term, store_id };
                     self.call_peer(
                         peer_index,
                         request,
@@ -168,9 +170,9 @@ impl NodeProcess {
                     );
                 }
             }
-            WriteStep::Fetch { from } => {
+            WriteStep::Fetch { from, kind } => {
                 let target = self.linked_peer(&from);
-                let step_if_unreachable = active.write.on_fetched(Err(RepairError::NoHolder));
+                let step_if_unreachable = active.write.on_fetched(kind, Err(RepairError::NoHolder));
                 self.writes[kind_index] = Some(active);
                 match target {
                     Some(peer_index) => {
@@ -179,7 +181,10 @@ impl NodeProcess {
                             kind,
                             revision_id: None,
                         };
-                        let pending = PendingCall::FetchForWrite { kind_index };
+                        let pending = PendingCall::FetchForWrite {
+                            kind_index,
+                            fetched: kind,
+                        };
                         self.call_peer(peer_index, request, CALL_TIMEOUT, pending);
                     }
                     None => self.advance_write(kind_index, step_if_unreachable),
@@ -212,8 +217,8 @@ impl NodeProcess {
 
     /// Stores the revision locally, and starts pushing it to the live peers.
     fn append(&mut self, kind_index: usize, mut active: ActiveWrite) {
-        if active.write.prepares_term() {
-            self.prepared_terms[kind_index] = Some(active.write.term());
+        if let Some(mandate) = active.write.prepared() {
+            self.prepared[kind_index] = Some(mandate);
         }
         let view = self.config.injector.view_for_write(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
@@ -232,6 +237,9 @@ impl NodeProcess {
         self.log(|| format!("stores {} {revision_id}", document.kind()));
         self.effects.push(Effect::DocumentsChanged);
         self.effects.push(Effect::Refresh);
+        if active.id == MEMBERS_WRITE_ID {
+            self.effects.push(Effect::MembersChanged);
+        }
 
         let ancestry: Arc<[RevisionId]> =
             self.documents.ancestry(document.kind(), revision_id).into();
@@ -242,7 +250,7 @@ impl NodeProcess {
             .filter_map(|peer| Some((self.linked_peer(&peer)?, peer)));
         let targets: Vec<_> = targets.collect();
         active.pending_replies = targets.len();
-        active.pushed = Some((Arc::clone(&document), view));
+        active.pushed = Some(Arc::clone(&document));
         self.writes[kind_index] = Some(active);
         for (peer_index, peer) in targets {
             let push = Push::new(Arc::clone(&ancestry));
@@ -264,9 +272,11 @@ impl NodeProcess {
             true => self.documents.fleet_id(),
             false => None,
         };
+        let active = self.writes[kind_index].as_ref();
         let request = Request::Push {
             term,
             fleet_id,
+            store_id: active.and_then(|active| write::expected_store(active.write.view(), &peer)),
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
@@ -300,7 +310,7 @@ impl NodeProcess {
             PushStatus::Stored => active.stored_by.push(peer),
             PushStatus::Retry => {
                 if let Some(peer_index) = target
-                    && let Some((document, _)) = &active.pushed
+                    && let Some(document) = &active.pushed
                 {
                     let term = active.write.term();
                     let document = Arc::clone(document);
@@ -324,13 +334,14 @@ impl NodeProcess {
             return;
         }
         if let Some(active) = self.writes[kind_index].take()
-            && let Some((document, view)) = active.pushed
+            && let Some(document) = active.pushed
         {
-            let receipt = active.write.finish(&document, &view, active.stored_by);
+            let receipt = active.write.finish(&document, active.stored_by);
             if self.config.injector.commits_fleet_id() {
                 // Persists the spec's fleet ID as this node's own. After a disk error, the next write retries.
                 let _ = active.write.commit_fleet_id(&self.documents, &receipt);
             }
+            self.voter_task.on_written(&self.documents, &receipt);
             self.record_overrides_write(&receipt);
             self.effects.push(Effect::WriteFinished {
                 id: active.id,

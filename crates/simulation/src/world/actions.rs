@@ -39,7 +39,7 @@ impl World<'_> {
         self.last_epoch += 1;
         let config = ProcessConfig {
             index: node,
-            nodes: self.plan.nodes,
+            founders: self.plan.founders,
             is_replacement: self.plan.last_node == LastNode::Replacement && is_last,
             fleet,
             clock: self.machines[node].clock(self.started_at, &self.now),
@@ -93,13 +93,13 @@ impl World<'_> {
         self.machines[node].lose_power();
     }
 
-    fn is_responsive(&self, node: usize) -> bool {
+    pub(super) fn is_responsive(&self, node: usize) -> bool {
         let machine = &self.machines[node];
         machine.stalled_until.max(machine.disk_hang_ends_at()) <= self.now()
     }
 
     /// Returns the leader as `node` knows it, or `node` itself if it knows no leader.
-    fn forwarding_target(&self, node: usize) -> usize {
+    pub(super) fn forwarding_target(&self, node: usize) -> usize {
         let process = self.machines[node].process.as_ref();
         process.and_then(NodeProcess::leader).unwrap_or(node)
     }
@@ -158,15 +158,13 @@ impl World<'_> {
                 let caller = (node + 1) % self.plan.nodes;
                 return self.step(*node, |process| process.receive_implausible_term(caller));
             }
-            Action::StoreImplausibleTerm { node } => {
-                self.checker.allow_implausible_term(*node);
-                return self.step(*node, NodeProcess::store_implausible_term);
-            }
+            Action::StoreImplausibleTerm { node } => return self.store_implausible_term(*node),
             Action::HangDisk { node, millis } => {
                 let now = self.now();
                 self.machines[*node].disk_hang = Some((now, now + millis));
             }
             Action::Discovery(action) => self.discovery_inputs.lock().apply(*action),
+            Action::Membership(action) => return self.change_membership(*action),
             Action::Clone { node } => return self.clone_machine(*node),
             Action::SetAwsOutage {
                 node,
@@ -176,6 +174,22 @@ impl World<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Makes `node` reject all writes for good, unless the other voters are too few to do without it.
+    fn store_implausible_term(&mut self, node: usize) -> StepResult {
+        let voter_count = self.machines[node].process.as_ref().map_or(0, |process| {
+            let view = &process.view;
+            view.members
+                .iter()
+                .filter(|member| view.votes(member))
+                .count()
+        });
+        if voter_count < 3 {
+            return Ok(());
+        }
+        self.checker.allow_implausible_term(node);
+        self.step(node, NodeProcess::store_implausible_term)
     }
 
     /// Sends a client's write to `node`, which forwards it to the leader.
@@ -260,6 +274,7 @@ impl World<'_> {
         self.log(|| "-- all faults end".to_owned());
         self.network.apply(&Action::Heal);
         self.network.apply(&Action::OpenPorts);
+        self.interruption = None;
         self.network
             .apply(&Action::SetNetworkQuality(NetworkQuality::HEALTHY));
         for node in 0..self.plan.nodes {

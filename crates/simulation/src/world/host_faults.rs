@@ -65,6 +65,7 @@ impl World<'_> {
         let mut report = blank_report(id, generation, address(node));
         // A newly started agent is *settling*: it is still discovering its peers, and does not replace a lost leader.
         report.is_settling = true;
+        report.store_id = process.documents.store_id();
         let facts = Facts {
             report: Arc::new(report),
             has_left: false,
@@ -120,10 +121,10 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Handles a node that has seen its own ID in gossip with a higher `generation`. Only a clone may cause this, and
-    /// any other cause violates I5. The node restarts with a generation above the clone's.
+    /// Handles a node that has seen its own ID in gossip with a higher `generation`. Only a clone or a lost disk may cause
+    /// this, and any other cause violates I5. The node restarts with a generation above the clone's.
     pub(super) fn on_newer_generation(&mut self, node: usize, generation: u64) -> StepResult {
-        if !self.clones.contains(&(node, generation)) {
+        if !self.clones.contains(&(node, generation)) && !self.machines[node].was_wiped {
             let message = format!("n{node} sees a newer generation {generation} of itself");
             return Err(self.violation(("I5", message)));
         }

@@ -5,6 +5,7 @@ mod actions;
 mod cloud;
 mod foreign_node;
 mod host_faults;
+mod members;
 pub(crate) mod revoked_node;
 mod transport;
 
@@ -25,6 +26,7 @@ use crate::discovery_checker::DiscoveryChecker;
 use crate::elastic_ip::ElasticIp;
 use crate::flaw::FlawInjector;
 use crate::machine::Machine;
+use crate::membership::OPERATOR_DELAY;
 use crate::network::Network;
 use crate::node::{Effect, NodeProcess};
 use crate::packet::{CloudReply, CloudRequest, Packet};
@@ -107,6 +109,7 @@ enum Event {
     },
     /// All faults end, and the recovery period starts.
     EndFaults,
+    RemoveLostVoters,
     Start {
         node: usize,
     },
@@ -179,6 +182,8 @@ struct World<'p> {
     last_contact: [[Millis; MAX_NODES]; MAX_NODES],
     /// The node index and generation of each clone.
     clones: BTreeSet<(usize, u64)>,
+    /// The fields of a pending `MembershipAction::InterruptChange`.
+    interruption: Option<(u64, u16)>,
     discovery_inputs: Arc<Mutex<DiscoveryInputs>>,
     checker: InvariantChecker,
     /// `None` unless the plan has discovery.
@@ -219,6 +224,7 @@ impl<'p> World<'p> {
             elastic_ip: ElasticIp::default(),
             last_contact: [[0; MAX_NODES]; MAX_NODES],
             clones: BTreeSet::new(),
+            interruption: None,
             discovery_inputs: Arc::default(),
             checker: InvariantChecker::new(plan),
             discovery_checker: plan.has_discovery().then(DiscoveryChecker::default),
@@ -269,7 +275,7 @@ impl<'p> World<'p> {
     }
 
     fn schedule_plan(&mut self) {
-        for node in 0..self.plan.nodes {
+        for node in 0..self.plan.founders {
             let starts_after_founders =
                 self.plan.last_node != LastNode::Founder && node + 1 == self.plan.nodes;
             let delay = if starts_after_founders {
@@ -296,6 +302,12 @@ impl<'p> World<'p> {
             self.schedule_at(*at, Event::PlannedAction(index));
         }
         self.schedule_at(self.plan.faults_end_at, Event::EndFaults);
+        if self.plan.has_lost_disks() {
+            // The operator tries twice, because the first attempt may meet a later term.
+            for delay in [OPERATOR_DELAY - 3_000, OPERATOR_DELAY] {
+                self.schedule_at(self.plan.faults_end_at + delay, Event::RemoveLostVoters);
+            }
+        }
     }
 
     fn run(&mut self) -> StepResult {
@@ -363,6 +375,7 @@ impl<'p> World<'p> {
         match event {
             Event::PlannedAction(index) => return self.apply_action(index),
             Event::EndFaults => self.end_faults(),
+            Event::RemoveLostVoters => return self.remove_lost_voters(),
             Event::Start { node } => return self.start(node),
             Event::Leave { node, epoch } => {
                 if self.is_running(node, epoch) {
@@ -381,6 +394,7 @@ impl<'p> World<'p> {
                     self.update_links(node);
                     self.schedule_after(TICK, Event::Tick { node, epoch });
                     self.step(node, |process| process.refresh(now))?;
+                    self.stop_if_departed(node)?;
                     return self.discover(node);
                 }
             }
@@ -525,6 +539,7 @@ impl<'p> World<'p> {
                         .check_documents(node, process)
                         .map_err(|failure| self.violation(failure))?;
                 }
+                Effect::MembersChanged => self.interrupt_change(node),
                 Effect::Elected => {
                     let (fleet_size, now) = (process.view.known_count(), self.now());
                     self.checker
@@ -566,11 +581,12 @@ fn describe_write(id: u64, receipt: &WriteReceipt) -> String {
     } else {
         "stored"
     };
+    let kind = receipt.header.kind;
     let mut holders = String::new();
     for id in &receipt.stored_by {
         let _ = write!(holders, " {id}");
     }
-    format!("write {id} is {status} as {revision_id} by{holders}")
+    format!("write {id} is {status} as {kind} {revision_id} by{holders}")
 }
 
 /// Returns the node whose process handles `event`. Returns `None` for external events, which a stall cannot delay.
@@ -587,6 +603,7 @@ fn handling_node(event: &Event) -> Option<usize> {
         | Event::Deliver { to: node, .. } => Some(*node),
         Event::PlannedAction(_)
         | Event::EndFaults
+        | Event::RemoveLostVoters
         | Event::Start { .. }
         | Event::RevokedNodePush
         | Event::CloneGossip(_)

@@ -58,6 +58,7 @@ impl World<'_> {
         let request = Request::Push {
             term: pushed_revision_id().revision.term,
             fleet_id: None,
+            store_id: None,
             document: Arc::new(document),
             ancestry: Vec::new(),
         };

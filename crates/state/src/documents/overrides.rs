@@ -1,15 +1,14 @@
-//! The overrides document: server states and weights, drained and removed nodes, and the current rollout.
+//! The overrides document: server states and weights, drained and removed nodes, the voters, and the current rollout.
 //!
 //! A revision's expiry times are measured by the wall clock of its *writer*, the leader that wrote the revision. A new
 //! leader converts these times to its own clock before it writes the next revision.
 
-use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::WriteReceipt;
-use hafleet_model::{Attachments, BodyError, Document, DocumentKind, NodeId, Overrides};
+use hafleet_model::{Attachments, BodyError, Document, DocumentKind, Overrides};
 
 use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
@@ -59,18 +58,6 @@ impl Expiring for Overrides {
 
     fn without_expired(self, now_ms: i64) -> Self {
         self.without_expired(now_ms)
-    }
-}
-
-/// Returns the nodes that were removed from the fleet, or `None` if the overrides `document` is unreadable.
-pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
-    match Overrides::parse(document.body()) {
-        Ok(overrides) => Some(overrides.removed.into_keys().collect()),
-        Err(error) => {
-            let revision = document.revision();
-            tracing::error!(%revision, %error, "cannot read the list of removed nodes; keeping the previous list");
-            None
-        }
     }
 }
 

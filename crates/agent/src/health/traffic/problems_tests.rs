@@ -36,6 +36,8 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         founding_seeds: Vec::new(),
+        voting: hafleet_cluster::Voting::default(),
+        foreign_nodes: Vec::new(),
         leadership: LeadershipStatus {
             role: Role::Leader(Term(4)),
             leader: None,

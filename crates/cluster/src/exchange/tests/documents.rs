@@ -45,6 +45,7 @@ fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
 /// Builds a push from the leader of `leader_term`. The push has no fleet ID (`origin`) and lists no ancestors.
 fn push_request(leader_term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
     proto::StoreDocumentRequest {
+        store_id: None,
         origin: String::new(),
         term: leader_term,
         document: Some(document),
@@ -163,6 +164,7 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
         let request = proto::HeadsRequest {
             kinds: caller_kinds.into_iter().map(str::to_owned).collect(),
             term,
+            store_id: None,
         };
         let heads = peer.heads(request).await.unwrap().into_inner().heads;
         let listed: Vec<_> = heads.iter().map(|head| head.kind.as_str()).collect();
