@@ -8,6 +8,8 @@
 //!
 //! The production code keeps all its state in storage. A [`State`] therefore needs only the disk contents, the leaders
 //! and the writes in progress. Each step runs the production code on a copy of one node's disk.
+//!
+//! [`VoterModel`] checks membership changes in the same way.
 
 mod convergence;
 mod explore;
@@ -15,7 +17,9 @@ mod model;
 mod node;
 mod state;
 mod steps;
+mod voters;
 
 pub use explore::{SAFETY_PROPERTIES, explore};
 pub use model::{Bounds, FleetModel, Step};
 pub use state::State;
+pub use voters::{Budget, COMMITS_SURVIVE, VOTERS_CHANGE, VoterModel};
