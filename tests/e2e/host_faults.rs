@@ -117,11 +117,19 @@ fn lost_address_is_reported_until_restored() {
     let observer = others[0];
     let load = apply_spec_and_start_load(&fleet, &others);
     let address = fleet.node(affected).address();
+    // With this setting, a program can still bind to the lost address.
+    let allow_any_bind = || fs::write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1");
+    fleet
+        .node(affected)
+        .namespace()
+        .run(allow_any_bind)
+        .unwrap();
     let change_address =
         |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
     change_address(format!("del {address}/24"));
     change_address("add 10.77.0.222/24".to_owned());
     wait_problem_reported(&fleet, observer, "address-lost");
+    // The address returns as a secondary address.
     change_address(format!("add {address}/24"));
     wait_problem_cleared(&fleet, observer, "address-lost");
     load.stop_expecting_no_errors();

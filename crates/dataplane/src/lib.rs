@@ -42,7 +42,7 @@ pub use certificate_files::write_certificates;
 pub use control_loop::{DataPlaneLoop, log_restart};
 pub use local_config::{LocalConfig, LocalConfigError, LocalConfigStore};
 pub use local_node::LocalNode;
-pub use network::{Networks, has_address, machine_addresses, source_for};
+pub use network::{Networks, source_for};
 pub use reloads::{ReloadLimiter, ReloadLog};
 pub use rendered_spec::{RenderedSpec, SpecOrigin};
 pub use renderer::Renderer;

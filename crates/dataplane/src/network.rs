@@ -1,29 +1,21 @@
-//! This machine's addresses and networks, read from Linux's `/proc/net`.
+//! This machine's addresses, interfaces and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::{fs, io};
 
+use hafleet_kit::LocalAddresses;
 use hafleet_model::report::ReservedAddress;
 use hafleet_model::spec::FloatingIp;
 
-/// Returns this machine's addresses, except loopback and link-local addresses. Link-local addresses are omitted because
-/// they change whenever a container starts or stops.
-pub fn machine_addresses() -> BTreeSet<IpAddr> {
-    let read = |file| fs::read_to_string(file).unwrap_or_default();
-    let ipv4 = parse_fib_trie(&read("/proc/net/fib_trie"))
-        .into_iter()
-        .filter(|address| !address.is_loopback() && !address.is_link_local());
-    let ipv6 = parse_if_inet6(&read("/proc/net/if_inet6"))
-        .into_iter()
-        .filter(|address| !address.is_loopback() && !address.is_unicast_link_local());
-    ipv4.map(IpAddr::from)
-        .chain(ipv6.map(IpAddr::from))
-        .collect()
-}
+/// The number of routes per address family that are searched for gateways and on-link networks. A machine that runs BGP
+/// can have a million routes, which take seconds to read.
+const MAX_ROUTES: usize = 256;
 
-/// This machine's interfaces, the networks to which they are directly connected, and its gateways.
+/// This machine's addresses, the networks to which it is directly connected, and its gateways.
 pub struct Networks {
+    addresses: LocalAddresses,
     connected: Vec<ConnectedNetwork>,
     gateways: Vec<IpAddr>,
     interfaces: Vec<String>,
@@ -68,24 +60,28 @@ impl Networks {
     /// Reads the networks from the kernel.
     ///
     /// # Errors
-    /// Fails if a file cannot be read, for example for lack of file descriptors. Without IPv6, some files do not exist.
+    /// Fails for lack of file descriptors, for example.
     pub fn read() -> io::Result<Self> {
-        let mut failure = None;
-        let networks = Self::parse(|file| {
-            fs::read_to_string(format!("/proc/net/{file}")).unwrap_or_else(|error| {
-                if error.kind() != io::ErrorKind::NotFound {
-                    failure = Some(error);
-                }
-                String::new()
-            })
-        });
-        failure.map_or(Ok(networks), Err)
+        let addresses = LocalAddresses::read()?;
+        let names = addresses.interface_names()?;
+        let routes = [read_routes("route")?, read_routes("ipv6_route")?];
+        Ok(Self::parse(
+            addresses,
+            &names,
+            &routes,
+            &fs::read_to_string("/proc/net/dev")?,
+        ))
     }
 
-    /// Parses the files in `/proc/net`. `read` takes a file name and returns the content.
-    fn parse(mut read: impl FnMut(&str) -> String) -> Self {
+    /// Combines the `addresses`, the `names` of their interfaces, the routes and the content of `/proc/net/dev`.
+    fn parse(
+        addresses: LocalAddresses,
+        names: &BTreeMap<u32, String>,
+        [ipv4_routes, ipv6_routes]: &[Vec<String>; 2],
+        devices: &str,
+    ) -> Self {
         let (mut connected, mut gateways) = (Vec::new(), Vec::new());
-        for (network, gateway) in read("route").lines().filter_map(parse_ipv4_route) {
+        for (network, gateway) in ipv4_routes.iter().filter_map(|line| parse_ipv4_route(line)) {
             // A route without a gateway leads to a directly connected network, unless it is a default route.
             if !gateway.is_unspecified() {
                 gateways.push(gateway.into());
@@ -93,16 +89,46 @@ impl Networks {
                 connected.push(network);
             }
         }
-        connected.extend(read("if_inet6").lines().filter_map(parse_ipv6_network));
+        // IPv4 routes are preferred to addresses, because they omit the interfaces that are down.
+        let has_all_routes = ipv4_routes.len() < MAX_ROUTES;
+        for address in &addresses.0 {
+            if (address.ip.is_ipv6() || !has_all_routes)
+                && let Some(interface) = names.get(&address.interface_index)
+            {
+                connected.push(ConnectedNetwork {
+                    address: address.ip,
+                    prefix_len: address.prefix_len,
+                    interface: interface.clone(),
+                });
+            }
+        }
         connected.retain(|network| FloatingIp::is_usable_interface(&network.interface));
-        gateways.extend(read("ipv6_route").lines().filter_map(parse_ipv6_gateway));
-        let devices = read("dev");
+        gateways.extend(
+            ipv6_routes
+                .iter()
+                .filter_map(|line| parse_ipv6_gateway(line)),
+        );
         let interfaces = devices.lines().filter_map(|line| line.split_once(':'));
         Self {
+            addresses,
             connected,
             gateways,
             interfaces: interfaces.map(|(name, _)| name.trim().to_owned()).collect(),
         }
+    }
+
+    /// Returns whether `address` is assigned to this machine.
+    pub fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.contains(address)
+    }
+
+    /// Returns this machine's addresses, except loopback and link-local addresses. Link-local addresses are omitted
+    /// because they change whenever a container starts or stops.
+    pub fn machine_addresses(&self) -> BTreeSet<IpAddr> {
+        let addresses = self.addresses.0.iter().map(|address| address.ip);
+        addresses
+            .filter(|ip| !ip.is_loopback() && !is_link_local(*ip))
+            .collect()
     }
 
     /// Returns the interface whose network contains `address`. The longest prefix wins; /32 and /128 are ignored.
@@ -149,11 +175,26 @@ impl Networks {
             .gateways
             .iter()
             .map(|gateway| (*gateway, ReservedAddress::Gateway));
-        let reserved = bounds.chain(gateways).filter(|(address, _)| match address {
-            IpAddr::V4(address) => !address.is_link_local(),
-            IpAddr::V6(address) => !address.is_unicast_link_local(),
-        });
-        reserved.collect()
+        let reserved = bounds.chain(gateways);
+        reserved
+            .filter(|(address, _)| !is_link_local(*address))
+            .collect()
+    }
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}
+
+/// Returns the first [`MAX_ROUTES`] lines of the file `name` in `/proc/net`.
+fn read_routes(name: &str) -> io::Result<Vec<String>> {
+    match File::open(format!("/proc/net/{name}")) {
+        // IPv6 may be disabled.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        file => BufReader::new(file?).lines().take(MAX_ROUTES).collect(),
     }
 }
 
@@ -173,54 +214,10 @@ fn parse_ipv4_route(line: &str) -> Option<(ConnectedNetwork, Ipv4Addr)> {
     Some((network, parse_hex(gateway)?.into()))
 }
 
-/// Parses a line of `/proc/net/if_inet6`.
-fn parse_ipv6_network(line: &str) -> Option<ConnectedNetwork> {
-    let fields: Vec<_> = line.split_whitespace().collect();
-    // The columns are address, interface index, prefix length, scope, flags and name.
-    let [address, _, prefix_len, _, _, name] = *fields.as_slice() else {
-        return None;
-    };
-    Some(ConnectedNetwork {
-        address: Ipv6Addr::from(u128::from_str_radix(address, 16).ok()?).into(),
-        prefix_len: u8::from_str_radix(prefix_len, 16).ok()?,
-        interface: name.to_owned(),
-    })
-}
-
 /// Parses the next hop from a line of `/proc/net/ipv6_route`, where it is the fifth column.
 fn parse_ipv6_gateway(line: &str) -> Option<IpAddr> {
     let next_hop = u128::from_str_radix(line.split_whitespace().nth(4)?, 16).ok()?;
     (next_hop != 0).then(|| Ipv6Addr::from(next_hop).into())
-}
-
-/// Extracts the local IPv4 addresses from `/proc/net/fib_trie`: the `|-- ADDRESS` leaves that are followed by
-/// `/32 host LOCAL`.
-fn parse_fib_trie(tree: &str) -> Vec<Ipv4Addr> {
-    let (mut leaf, mut local) = (None::<Ipv4Addr>, Vec::new());
-    for line in tree.lines().map(str::trim) {
-        match line.strip_prefix("|-- ") {
-            Some(address) => leaf = address.parse().ok(),
-            None if line == "/32 host LOCAL" => local.extend(leaf),
-            None => {}
-        }
-    }
-    local
-}
-
-/// Extracts the IPv6 addresses from `/proc/net/if_inet6`. Each line starts with an address in hexadecimal.
-fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
-    let fields = table.lines().filter_map(|line| line.split(' ').next());
-    let addresses = fields.filter_map(|field| u128::from_str_radix(field, 16).ok());
-    addresses.map(Ipv6Addr::from_bits).collect()
-}
-
-/// Returns whether `address` is assigned to this machine.
-///
-/// This function looks up the route to `address`. If `address` is local, the kernel also selects it as the source
-/// address. Binding to `address` would not work as a test, because `ip_nonlocal_bind` lets any bind succeed.
-pub fn has_address(address: IpAddr) -> bool {
-    // Port 9 is the discard service, but any port would do.
-    source_for(SocketAddr::new(address, 9)) == Some(address)
 }
 
 /// Returns the source address that the kernel would use to reach `destination`. No packet is sent.
@@ -236,25 +233,55 @@ pub fn source_for(destination: SocketAddr) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use hafleet_kit::addresses::InterfaceAddress;
+
     use super::*;
 
-    /// Returns a machine with 192.0.2.0/24 on eth0, 192.0.2.128/25 on eth1, 2001:db8::/64 on eth2 and a /128 on eth3.
-    /// Its gateways are 192.0.2.1 and 2001:db8::1.
     fn networks() -> Networks {
-        let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                      eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
-                      eth0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
-                      eth1\t800200C0\t00000000\t0001\t0\t0\t0\t80FFFFFF\t0\t0\t0\n";
-        let interfaces = "20010db8000000000000000000000007 04 40 00 82     eth2\n\
-                          20010db800000001000000000000000a 04 80 00 a2     eth3\n\
-                          00000000000000000000000000000001 01 80 10 80       lo\n";
-        let ipv6_routes = "0 00 0 00 20010db8000000000000000000000001 400 1 0 3 eth2\n";
-        Networks::parse(|file| match file {
-            "route" => routes.to_owned(),
-            "if_inet6" => interfaces.to_owned(),
-            "ipv6_route" => ipv6_routes.to_owned(),
-            _ => String::new(),
-        })
+        networks_with_routes(0)
+    }
+
+    /// Returns a machine with 192.0.2.0/24 on eth0, 192.0.2.128/25 on eth1, 2001:db8::/64 on eth2 and a /128 on eth3.
+    /// Its gateways are 192.0.2.1 and 2001:db8::1. eth4 has an address in 198.51.100.0/24, but no route is listed for it.
+    fn networks_with_routes(further_routes: usize) -> Networks {
+        let routes = [
+            "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT",
+            "eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0",
+            "eth0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0",
+            "eth1\t800200C0\t00000000\t0001\t0\t0\t0\t80FFFFFF\t0\t0\t0",
+        ];
+        let mut routes = routes.map(String::from).to_vec();
+        routes.extend(vec![routes[1].clone(); further_routes]);
+        let ipv6_routes =
+            vec!["0 00 0 00 20010db8000000000000000000000001 400 1 0 3 eth2".to_owned()];
+        let addresses = [
+            ("127.0.0.1", 8, 9),
+            ("fe80::7", 64, 2),
+            ("2001:db8::7", 64, 2),
+            ("2001:db8:0:1::a", 128, 3),
+            ("198.51.100.7", 24, 4),
+        ];
+        let addresses = addresses.map(|(ip, prefix_len, interface_index)| InterfaceAddress {
+            ip: ip.parse().unwrap(),
+            prefix_len,
+            interface_index,
+            is_tentative: false,
+        });
+        let names = (2..=4)
+            .map(|index| (index, format!("eth{index}")))
+            .collect();
+        Networks::parse(
+            LocalAddresses(addresses.into()),
+            &names,
+            &[routes, ipv6_routes],
+            "",
+        )
+    }
+
+    #[test]
+    fn addresses_show_the_networks_if_the_routing_table_is_large() {
+        let networks = networks_with_routes(MAX_ROUTES);
+        assert_eq!(networks.interface([198, 51, 100, 1].into()), Some("eth4"));
     }
 
     #[test]
@@ -286,20 +313,15 @@ mod tests {
     }
 
     #[test]
-    fn parses_addresses_from_proc_net() {
-        let tree = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        /32 link BROADCAST\n";
-        assert_eq!(parse_fib_trie(tree), [Ipv4Addr::new(192, 0, 2, 2)]);
-        let table = "20010db8000000000000000000000007 04 40 00 82     eth0\n?\n";
-        let expected: Ipv6Addr = "2001:db8::7".parse().unwrap();
-        assert_eq!(parse_if_inet6(table), [expected]);
+    fn source_address_follows_the_route() {
+        let source = source_for("127.0.0.1:9".parse().unwrap());
+        assert_eq!(source, Some("127.0.0.1".parse().unwrap()));
     }
 
     #[test]
-    fn machine_addresses_exclude_loopback() {
-        assert!(
-            machine_addresses()
-                .iter()
-                .all(|address| !address.is_loopback())
-        );
+    fn machine_addresses_exclude_loopback_and_link_local() {
+        let expected = ["198.51.100.7", "2001:db8::7", "2001:db8:0:1::a"]
+            .map(|ip| ip.parse::<IpAddr>().unwrap());
+        assert_eq!(networks().machine_addresses(), BTreeSet::from(expected));
     }
 }

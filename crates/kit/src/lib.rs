@@ -1,11 +1,13 @@
 //! Small utilities that several hafleet crates share.
 //!
 //! - [`account`]: local Unix users.
+//! - [`addresses`]: the IP addresses of this machine.
 //! - [`backoff`]: exponential backoff and jitter.
 //! - [`rate`]: rate limiting.
 //! - [`steps`]: timing of multi-step operations, and blocking in async code.
 //! - [`file`]: atomic file operations that are safe against symlink attacks.
 //! - [`http`]: minimal HTTP probes.
+//! - [`netlink`]: requests to the kernel.
 //! - [`no_proxy`]: matching of hosts against `NO_PROXY`.
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.
@@ -21,12 +23,14 @@
 )]
 
 pub mod account;
+pub mod addresses;
 pub mod backoff;
 pub mod display;
 pub mod file;
 pub mod http;
 mod location;
 pub mod memory;
+pub mod netlink;
 pub mod no_proxy;
 pub mod rate;
 pub mod steps;
@@ -34,6 +38,7 @@ pub mod suggest;
 pub mod transfer;
 
 pub use account::Account;
+pub use addresses::LocalAddresses;
 pub use backoff::Backoff;
 pub use display::{abridged, escape_control};
 pub use rate::{KeyedRateLimiter, RateQuota};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_controllers::blocklist::controller::BlocklistStatus;
 use hafleet_controllers::fitness::{MIN_FREE_DISK_BYTES, descriptor_shortage};
 use hafleet_controllers::virtual_ip::vrrp::controller::UnsupervisedVips;
-use hafleet_dataplane::{ListsCache, Networks, Renderer, machine_addresses, source_for};
+use hafleet_dataplane::{ListsCache, Networks, Renderer, source_for};
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::Inspector;
 use hafleet_haproxy::render::{RegexEngine, proxy_with_path_rules};
-use hafleet_kit::{block_in_place, file};
+use hafleet_kit::{LocalAddresses, block_in_place, file};
 use hafleet_model::Spec;
 use hafleet_model::report::NodeCondition;
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, SpecCache};
@@ -65,8 +65,9 @@ impl HostMonitor {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
         // Monitor only the addresses that the host has at startup. Otherwise an address that is never assigned to the
         // host, such as a public address behind NAT, would be reported as lost.
+        let local = LocalAddresses::read();
         let addresses =
-            addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
+            addresses.filter(|address| local.as_ref().is_ok_and(|local| local.contains(*address)));
         Self {
             cluster: renderer.fleet.cluster.clone(),
             data_dir: config.data_dir.clone(),
@@ -87,11 +88,8 @@ impl HostMonitor {
         }
     }
 
-    fn publish_machine_addresses(&self, view: &View) {
-        let addresses = machine_addresses();
-        let Ok(networks) = Networks::read() else {
-            return;
-        };
+    fn publish_machine_addresses(&self, view: &View, networks: &Networks) {
+        let addresses = networks.machine_addresses();
         let reserved_addresses = networks.reserved_addresses();
         let is_report_outdated = view.local_member().is_none_or(|local| {
             local.report.machine_addresses != addresses
@@ -106,7 +104,11 @@ impl HostMonitor {
     }
 
     /// Runs all checks. Each check returns a description of its condition, or `None` if there is no fault.
-    fn detect_conditions(&self, view: &View) -> BTreeMap<NodeCondition, String> {
+    fn detect_conditions(
+        &self,
+        view: &View,
+        networks: Option<&Networks>,
+    ) -> BTreeMap<NodeCondition, String> {
         let storage_error = self.cluster.storage_error();
         let host_checks = [
             (
@@ -116,7 +118,10 @@ impl HostMonitor {
                     .or_else(|| full_disk(&self.data_dir)),
             ),
             (NodeCondition::DescriptorsExhausted, descriptor_shortage()),
-            (NodeCondition::AddressLost, self.lost_address(view)),
+            (
+                NodeCondition::AddressLost,
+                self.lost_address(view, networks),
+            ),
             (NodeCondition::PeersUnreachable, unreachable_peers(view)),
             (NodeCondition::PortInUse, self.unbound_ports()),
             (
@@ -201,10 +206,16 @@ impl HostMonitor {
     }
 
     /// If the host has lost a monitored address, describes that loss. The description also names the source address
-    /// that the host now uses to reach its peers.
-    fn lost_address(&self, view: &View) -> Option<String> {
+    /// that the host now uses to reach its peers. If the `networks` are unknown, the last result stands.
+    fn lost_address(&self, view: &View, networks: Option<&Networks>) -> Option<String> {
+        let Some(networks) = networks else {
+            return self
+                .reported_conditions
+                .get(&NodeCondition::AddressLost)
+                .cloned();
+        };
         let mut addresses = self.monitored_addresses.iter();
-        let lost = addresses.find(|address| !is_local_address(**address))?;
+        let lost = addresses.find(|address| !networks.has_address(**address))?;
         let peers = view.members.iter().filter(|member| !member.is_self);
         let source_address = peers
             .filter_map(|member| source_for(member.report.address))
@@ -258,12 +269,6 @@ fn full_disk(data_dir: &Path) -> Option<String> {
     let is_full =
         disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_BYTES as u64;
     is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
-}
-
-/// Returns whether `address` is assigned to this host. Returns `true` if the check fails for an unrelated reason.
-fn is_local_address(address: IpAddr) -> bool {
-    let bound = UdpSocket::bind((address, 0));
-    !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 /// Lists the peers that are live according to gossip but not directly reachable: `lb2 at 192.0.2.12:7440, …`.
@@ -322,8 +327,11 @@ impl Reconcile for HostMonitor {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = self.cluster.view().borrow().clone();
-        self.publish_machine_addresses(&view);
-        let conditions = self.detect_conditions(&view);
+        let networks = Networks::read().ok();
+        if let Some(networks) = &networks {
+            self.publish_machine_addresses(&view, networks);
+        }
+        let conditions = self.detect_conditions(&view, networks.as_ref());
         if conditions == self.reported_conditions {
             return Outcome::Done;
         }
@@ -335,18 +343,5 @@ impl Reconcile for HostMonitor {
             report.conditions.extend(conditions);
         });
         Outcome::Done
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn local_and_source_addresses_are_detected() {
-        assert!(is_local_address("127.0.0.1".parse().unwrap()));
-        assert!(!is_local_address("192.0.2.77".parse().unwrap()));
-        let source = source_for("127.0.0.1:9".parse().unwrap());
-        assert_eq!(source, Some("127.0.0.1".parse().unwrap()));
     }
 }

@@ -8,32 +8,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use hafleet_kit::netlink::{self, FLAGS_DUMP, FLAGS_SINGLE, u32_at};
+use rustix::net::AddressFamily;
+use rustix::net::netlink::SOCK_DIAG;
 use tokio::net::TcpStream;
 
 /// The message type of requests and responses.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-/// `NLM_F_REQUEST`: requests a single socket.
-const FLAGS_SINGLE_SOCKET: u16 = 1;
-/// `NLM_F_REQUEST | NLM_F_DUMP`: requests all matching sockets.
-const FLAGS_DUMP: u16 = 0x301;
-/// The flag on each message of a multipart response.
-const NLM_F_MULTI: u16 = 2;
-/// The length of a `struct nlmsghdr`.
-const HEADER_LEN: usize = 16;
-/// The offset of the flags in a `struct nlmsghdr`.
-const FLAGS_OFFSET: usize = 6;
-/// The length of a `struct inet_diag_req_v2`, which follows the header in a request.
+/// The length of a `struct inet_diag_req_v2`, the body of a request.
 const DIAG_REQUEST_LEN: usize = 56;
 // The offsets, from the start of a request, of the fields that identify a socket (`struct inet_diag_sockid`).
-const REQUEST_LOCAL_PORT_OFFSET: usize = HEADER_LEN + 8;
-const REQUEST_REMOTE_PORT_OFFSET: usize = HEADER_LEN + 10;
-const REQUEST_LOCAL_IP_OFFSET: usize = HEADER_LEN + 12;
-const REQUEST_REMOTE_IP_OFFSET: usize = HEADER_LEN + 28;
-const REQUEST_COOKIE_OFFSET: usize = HEADER_LEN + 48;
+const REQUEST_LOCAL_PORT_OFFSET: usize = 8;
+const REQUEST_REMOTE_PORT_OFFSET: usize = 10;
+const REQUEST_LOCAL_IP_OFFSET: usize = 12;
+const REQUEST_REMOTE_IP_OFFSET: usize = 28;
+const REQUEST_COOKIE_OFFSET: usize = 48;
 
 const IPPROTO_TCP: u8 = 6;
 const TCP_ESTABLISHED: u8 = 1;
@@ -82,21 +71,25 @@ pub(super) fn connected_socket(
     remote: SocketAddr,
 ) -> io::Result<Option<HeldSocket>> {
     let mut result = None;
-    send_request(&encode_single_request(local, remote), &mut |body| {
-        let address_at = |offsets| Some(canonical(read_address(body, offsets)?));
-        // If the connection is gone, the kernel returns a listener on that port instead, so compare the addresses.
-        let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
-            && address_at(REMOTE_OFFSETS)? == canonical(remote);
-        let socket = HeldSocket {
-            inode: read_inode(body)?,
-            user: u32_at(body, UID_OFFSET)?,
-        };
-        // A socket that no process holds has inode 0, and its UID is misreported as root.
-        let is_held = *body.get(STATE_OFFSET)? == TCP_ESTABLISHED && socket.inode != 0;
-        result = (is_match && is_held).then_some(socket);
-        // `Some` tells `send_request` that the message was well-formed.
-        Some(())
-    })?;
+    send_request(
+        FLAGS_SINGLE,
+        &encode_single_request(local, remote),
+        &mut |body| {
+            let address_at = |offsets| Some(canonical(read_address(body, offsets)?));
+            // If the connection is gone, the kernel returns a listener on that port instead, so compare the addresses.
+            let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
+                && address_at(REMOTE_OFFSETS)? == canonical(remote);
+            let socket = HeldSocket {
+                inode: read_inode(body)?,
+                user: u32_at(body, UID_OFFSET)?,
+            };
+            // A socket that no process holds has inode 0, and its UID is misreported as root.
+            let is_held = *body.get(STATE_OFFSET)? == TCP_ESTABLISHED && socket.inode != 0;
+            result = (is_match && is_held).then_some(socket);
+            // `Some` tells `send_request` that the message was well-formed.
+            Some(())
+        },
+    )?;
     Ok(result)
 }
 
@@ -149,30 +142,24 @@ pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
 /// malformed message.
 fn dump(query: Query, mut on_socket: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
-        send_request(&encode_request(family, query), &mut on_socket)?;
+        send_request(FLAGS_DUMP, &encode_request(family, query), &mut on_socket)?;
     }
     Ok(())
 }
 
 /// Sends `request` and passes each socket of the response to `on_socket`, like [`dump`].
-fn send_request(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
-    let socket = rustix::net::socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(netlink::SOCK_DIAG),
-    )?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(2)))?;
-    rustix::net::send(&socket, request, SendFlags::empty())?;
-    let mut buffer = vec![0_u8; 64 * 1024];
-    loop {
-        let (_, length) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-        let datagram = buffer.get(..length).unwrap_or_default();
-        let is_complete = read_messages(datagram, on_socket)?;
-        if is_complete {
-            return Ok(());
-        }
-    }
+fn send_request(
+    flags: u16,
+    request: &[u8],
+    on_socket: &mut impl FnMut(&[u8]) -> Option<()>,
+) -> io::Result<()> {
+    netlink::request(
+        Some(SOCK_DIAG),
+        SOCK_DIAG_BY_FAMILY,
+        flags,
+        request,
+        on_socket,
+    )
 }
 
 fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
@@ -190,8 +177,7 @@ fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let mut message = encode_request(family, query);
     let mut put =
         |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
-    // Turn the dump request into a single-socket lookup: replace its flags, and add the remote port and both addresses.
-    put(FLAGS_OFFSET, &FLAGS_SINGLE_SOCKET.to_ne_bytes());
+    // A single-socket lookup also needs the remote port and both addresses.
     put(REQUEST_REMOTE_PORT_OFFSET, &remote.port().to_be_bytes());
     for (offset, address) in [
         (REQUEST_LOCAL_IP_OFFSET, local),
@@ -212,57 +198,16 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Encodes a `struct nlmsghdr` and a `struct inet_diag_req_v2`.
+/// Encodes a `struct inet_diag_req_v2`.
 fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
-    let mut message = vec![0_u8; HEADER_LEN + DIAG_REQUEST_LEN];
-    let length = u32::try_from(message.len()).unwrap_or_default();
+    let mut message = vec![0_u8; DIAG_REQUEST_LEN];
     let mut put =
         |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
-    // The header has the length, the message type and the flags.
-    put(0, &length.to_ne_bytes());
-    put(4, &SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    put(FLAGS_OFFSET, &FLAGS_DUMP.to_ne_bytes());
-    // The body has the address family, the protocol, the extensions, the states and the local port.
     let [family_byte, _] = family.as_raw().to_le_bytes();
-    put(HEADER_LEN, &[family_byte]);
-    put(HEADER_LEN + 1, &[IPPROTO_TCP, query.extensions]);
-    put(HEADER_LEN + 4, &query.states.to_ne_bytes());
+    put(0, &[family_byte, IPPROTO_TCP, query.extensions]);
+    put(4, &query.states.to_ne_bytes());
     put(REQUEST_LOCAL_PORT_OFFSET, &query.port.to_be_bytes());
     message
-}
-
-/// Processes one datagram and returns whether the response is complete. Only a multipart response spans datagrams.
-fn read_messages(
-    mut bytes: &[u8],
-    on_socket: &mut impl FnMut(&[u8]) -> Option<()>,
-) -> io::Result<bool> {
-    let malformed = || io::Error::from(io::ErrorKind::InvalidData);
-    while !bytes.is_empty() {
-        let length = u32_at(bytes, 0).ok_or_else(malformed)?;
-        let length = usize::try_from(length).map_err(|_| malformed())?;
-        let message = bytes
-            .get(..length)
-            .filter(|message| message.len() >= HEADER_LEN);
-        let message = message.ok_or_else(malformed)?;
-        let message_type = u16::from_ne_bytes([message[4], message[5]]);
-        let flags = u16::from_ne_bytes([message[6], message[7]]);
-        match message_type {
-            NLMSG_DONE => return Ok(true),
-            NLMSG_ERROR => {
-                // The body starts with a negated errno.
-                let code = u32_at(message, HEADER_LEN).unwrap_or_default();
-                let code = i32::from_ne_bytes(code.to_ne_bytes());
-                return Err(io::Error::from_raw_os_error(code.saturating_neg()));
-            }
-            SOCK_DIAG_BY_FAMILY => on_socket(&message[HEADER_LEN..]).ok_or_else(malformed)?,
-            _ => {}
-        }
-        if flags & NLM_F_MULTI == 0 {
-            return Ok(true);
-        }
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Ok(false)
 }
 
 /// The byte offsets of one endpoint's port and IP address in a `struct inet_diag_msg`.
@@ -294,27 +239,9 @@ fn read_inode(body: &[u8]) -> Option<u64> {
 
 /// Returns `tcpi_rtt` (offset 68) plus `tcpi_rttvar` (offset 72) from the `struct tcp_info` attribute. Both are in µs.
 fn read_rtt(body: &[u8]) -> Option<Duration> {
-    let mut attributes = body.get(DIAG_MSG_LEN..)?;
-    // Each attribute has a 16-bit length, a 16-bit type and a value that is padded to 4 bytes.
-    loop {
-        let length = usize::from(u16_at(attributes, 0)?);
-        let value = attributes.get(4..length)?;
-        if u16_at(attributes, 2)? == INET_DIAG_INFO {
-            let micros = u64::from(u32_at(value, 68)?) + u64::from(u32_at(value, 72)?);
-            return Some(Duration::from_micros(micros));
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-}
-
-fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
-    let half = bytes.get(offset..offset + 2)?.try_into().ok()?;
-    Some(u16::from_ne_bytes(half))
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
-    let word = bytes.get(offset..offset + 4)?.try_into().ok()?;
-    Some(u32::from_ne_bytes(word))
+    let info = netlink::attribute(body.get(DIAG_MSG_LEN..)?, INET_DIAG_INFO)?;
+    let micros = u64::from(u32_at(info, 68)?) + u64::from(u32_at(info, 72)?);
+    Some(Duration::from_micros(micros))
 }
 
 /// Returns the socket at the other end of `stream`. Returns `None` unless a process on this machine holds that socket
@@ -397,17 +324,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_response_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), length in 0_u32..200) {
-            // A header with the right message type lets the random bytes reach `on_socket`.
-            let mut framed = length.to_ne_bytes().to_vec();
-            framed.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-            framed.extend(&bytes);
-            let mut on_socket = |body: &[u8]| {
-                let _ = (read_inode(body), read_rtt(body));
-                read_address(body, LOCAL_OFFSETS).and(read_address(body, REMOTE_OFFSETS)).map(|_| ())
-            };
-            let _ = read_messages(&bytes, &mut on_socket);
-            let _ = read_messages(&framed, &mut on_socket);
+        fn arbitrary_response_does_not_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
+            let _ = (read_inode(&body), read_rtt(&body));
+            let _ = (read_address(&body, LOCAL_OFFSETS), read_address(&body, REMOTE_OFFSETS));
         }
     }
 

@@ -1,14 +1,13 @@
 //! Finds the runtime sockets of an HAProxy that hafleet did not configure.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use hafleet_kit::LocalAddresses;
 use hafleet_model::with_causes;
 
 use super::RuntimeSocket;
 use crate::text::{parse_socket_address, split};
-
-const DISCARD_PORT: u16 = 9;
 
 /// The information needed, besides the configuration, to locate a process's runtime sockets.
 pub(crate) struct SocketLocator<'a, F> {
@@ -57,18 +56,9 @@ impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
 /// Returns whether `address` is currently assigned to this machine. An address that HAProxy has bound need not be
 /// local: HAProxy can bind a VIP that another node holds. A connection to that VIP would reach the other node.
 pub(crate) fn is_local_address(address: IpAddr) -> bool {
-    let unspecified = match address {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    // Connecting a UDP socket sends no packet, but makes the kernel select a source address. That source address equals
-    // the destination only if the destination is local.
-    let source = || {
-        let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
-        socket.connect((address, DISCARD_PORT)).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
-    address.is_loopback() || address == unspecified || source() == Some(address)
+    address.is_loopback()
+        || address.is_unspecified()
+        || LocalAddresses::read().is_ok_and(|local| local.contains(address))
 }
 
 pub(crate) async fn first_responsive(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSocket> {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Liveness, View};
-use hafleet_dataplane::{Networks, StartupWait, address_owner, has_address};
+use hafleet_dataplane::{Networks, StartupWait, address_owner};
 use hafleet_haproxy::{Inspector, is_in_use};
 use hafleet_kit::file;
 use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
@@ -175,8 +175,8 @@ impl VrrpController {
     fn sync_vips(&mut self, spec: &Spec) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         // If the networks are unknown, keepalived must keep its VIPs.
-        let networks =
-            Networks::read().map_err(|error| format!("cannot read /proc/net: {error}"))?;
+        let networks = Networks::read()
+            .map_err(|error| format!("cannot read this machine's networks: {error}"))?;
         let vips = self.select_instances(spec, &view, &networks);
         self.update_added_vips(&vips, &view);
 
@@ -204,7 +204,7 @@ impl VrrpController {
         {
             host.assignable.extend(self.added_vips.keys());
         }
-        self.held = self.held_vips(&vips, &hosts);
+        self.held = self.held_vips(&vips, &hosts, &networks);
         self.update_report(&vips);
         let is_drained = (!is_waiting).then(|| drained.contains(&self.fleet.node));
         let node = self.node_state(&view, is_drained);
@@ -285,10 +285,11 @@ impl VrrpController {
         &self,
         vips: &[VrrpInstance],
         hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
+        networks: &Networks,
     ) -> BTreeMap<IpAddr, VipOwnership> {
         let acquired_ms: BTreeMap<IpAddr, i64> = read_address_map(&self.files.held_file());
         let now_ms = now_ms();
-        let held = vips.iter().filter(|vip| has_address(vip.address));
+        let held = vips.iter().filter(|vip| networks.has_address(vip.address));
         let held = held.map(|vip| {
             let recorded = self.held.get(&vip.address);
             let since_ms = acquired_ms.get(&vip.address).copied();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hafleet_cluster::{Member, View};
-use hafleet_dataplane::{Networks, has_address};
+use hafleet_dataplane::Networks;
 use hafleet_model::{NodeId, Spec};
 
 /// The address that each load balancer, including this node, uses for the advertisements of one VIP. All nodes must
@@ -50,7 +50,7 @@ impl PeerSelector<'_> {
         // The agent's listen address may have been removed from this machine. The agent then cannot gossip, so peers
         // would never learn of a new address. Keep the lost address, which leaves keepalived in the VRRP fault state.
         let is_own_lost_address = |address: IpAddr| {
-            member.is_self && address == report.address.ip() && !has_address(address)
+            member.is_self && address == report.address.ip() && !self.networks.has_address(address)
         };
         if let Some(&previous) = previous
             && (is_unreported || is_own_lost_address(previous))

@@ -14,10 +14,9 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{fs, io};
 
-use hafleet_dataplane::has_address;
 use hafleet_haproxy::liveness::{Liveness, LivenessProbe};
 use hafleet_haproxy::{ProcessId, is_in_use};
-use hafleet_kit::{Backoff, file};
+use hafleet_kit::{Backoff, LocalAddresses, file};
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -343,8 +342,14 @@ impl Keepalived {
     /// `track_src_ip` option is meant to prevent that. However, if the interface has a second address, keepalived 2.2
     /// notices the loss only when it reloads.
     fn update_missing_sources(&mut self, configuration: &str) -> bool {
-        let missing = unicast_sources_in(configuration).filter(|source| !has_address(*source));
-        let previous = std::mem::replace(&mut self.missing_sources, missing.collect());
+        let mut missing: BTreeSet<_> = unicast_sources_in(configuration).collect();
+        if !missing.is_empty() {
+            let Ok(local) = LocalAddresses::read() else {
+                return false;
+            };
+            missing.retain(|source| !local.contains(*source));
+        }
+        let previous = std::mem::replace(&mut self.missing_sources, missing);
         previous != self.missing_sources
     }
 
@@ -430,9 +435,12 @@ impl Keepalived {
     }
 
     fn record_held_vips(&mut self) {
+        let Ok(local) = LocalAddresses::read() else {
+            return;
+        };
         let now = jiff::Timestamp::now().as_millisecond();
         let addresses = self.files.ranked_addresses().into_iter();
-        let addresses = addresses.filter(|address| has_address(*address));
+        let addresses = addresses.filter(|address| local.contains(*address));
         let held: BTreeMap<_, _> = addresses
             .map(|address| (address, self.held.get(&address).copied().unwrap_or(now)))
             .collect();
