@@ -202,7 +202,8 @@ pub enum NodeCondition {
     PortInUse,
     #[serde(rename = "twin")]
     DuplicateNodeId,
-    /// keepalived is not running, so VIPs cannot fail over to the node.
+    /// keepalived is not running, so VIPs cannot fail over to the node. The text lists the VIPs. If the supervisor is
+    /// running, `: ` and the reason follow.
     #[serde(rename = "keepalived")]
     KeepalivedDown,
     /// DNS names in the spec have no records.

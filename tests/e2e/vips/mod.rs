@@ -2,6 +2,7 @@
 //! that currently has the address.
 
 mod disks;
+mod keepalived;
 mod networks;
 
 use std::collections::BTreeMap;

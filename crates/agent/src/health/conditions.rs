@@ -263,13 +263,20 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     ),
                     "give the duplicate its own node_id, certificate and data_dir",
                 ),
-                NodeCondition::KeepalivedDown => (
-                    "address-not-served",
-                    format!("{id} cannot take over VIP {}", truncate_text(detail)),
-                    "`hafleet agent vrrp` is not running on the node, so neither is keepalived"
-                        .to_owned(),
-                    "`apt install keepalived`, then `systemctl restart hafleet-vrrp` on the node",
-                ),
+                NodeCondition::KeepalivedDown => {
+                    let (vips, cause, remedy) = match detail.split_once(": ") {
+                        Some((vips, cause)) => {
+                            (vips, cause, "`journalctl -u hafleet-vrrp` on the node")
+                        }
+                        None => (
+                            detail.as_str(),
+                            "`hafleet agent vrrp` is not running on the node, so neither is keepalived",
+                            "`apt install keepalived`, then `systemctl restart hafleet-vrrp` on the node",
+                        ),
+                    };
+                    let symptom = format!("{id} cannot take over VIP {}", truncate_text(vips));
+                    ("address-not-served", symptom, truncate_text(cause), remedy)
+                }
                 NodeCondition::UnknownUsers => (
                     "lb-agent-user-unknown",
                     format!(

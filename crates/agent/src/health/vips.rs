@@ -125,6 +125,7 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
         let vips_without_keepalived = member.report.conditions.get(&NodeCondition::KeepalivedDown);
         member.report.vips.contains_key(&address)
             || vips_without_keepalived
+                .and_then(|text| text.split(": ").next())
                 .is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
     };
     let conflict = id_conflict_problem(snapshot, address);

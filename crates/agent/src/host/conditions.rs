@@ -48,7 +48,7 @@ pub(crate) struct HostMonitor {
     specs: SpecCache,
     /// The lists of allowed and denied client addresses that the spec refers to.
     lists: ListsCache,
-    /// The VIPs that this node cannot take over, because `hafleet agent vrrp` is not running.
+    /// The VIPs that this node cannot take over, because keepalived is not running.
     unsupervised_vips: UnsupervisedVips,
     blocklist: watch::Receiver<BlocklistStatus>,
     reported_conditions: BTreeMap<NodeCondition, String>,
@@ -305,9 +305,7 @@ fn log_new_condition(kind: NodeCondition, detail: &str) {
             tracing::warn!("address list has invalid or unsafe lines: {detail}");
         }
         NodeCondition::KeepalivedDown => {
-            tracing::warn!(
-                "`hafleet agent vrrp` is not running, so this node cannot take over {detail}"
-            );
+            tracing::warn!("keepalived is not running, so this node cannot take over {detail}");
         }
         NodeCondition::PcreMissing => {
             tracing::warn!("HAProxy lacks PCRE, so frontend {detail} rejects ambiguous paths");

@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::failure;
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::keepalived::{Unicast, VrrpInstance, render_configuration};
 use super::peers::{PeerSelector, Peers};
@@ -37,7 +38,7 @@ use crate::virtual_ip::status::holders_of;
 
 /// The loop polls often, because it notices and reports a VIP move only at its next poll.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// How long the supervisor must run without a crash before rebalancing may move VIPs to this node.
+/// How long the supervisor must run without a crash or a failure of keepalived before rebalancing may move VIPs to this node.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// After a VIP moves to this node, the reported cause may be corrected for this long. Gossip about the real cause can
 /// arrive after the move.
@@ -52,7 +53,7 @@ const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The polling interval while there are no VIPs to manage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The VIPs that this node cannot hold because its supervisor is not running, as comma-separated text for a warning.
+/// The VIPs that this node cannot hold because keepalived is not running, as the text of [`NodeCondition::KeepalivedDown`].
 pub type UnsupervisedVips = Arc<Mutex<Option<String>>>;
 
 /// The last known state of a VIP on another node, kept to explain a later move to this node.
@@ -214,18 +215,17 @@ impl VrrpController {
     }
 
     fn update_supervisor_status(&mut self, vips: &[VrrpInstance]) {
-        let mut unsupervised = None;
-        if vips.is_empty() {
-            self.supervised_since = None;
-        } else if is_in_use(self.files.directory()) {
-            // A running supervisor holds a lock on the directory.
-            self.supervised_since.get_or_insert_with(Instant::now);
-        } else {
-            self.supervised_since = None;
+        // A running supervisor holds a lock on the directory.
+        let has_supervisor = !vips.is_empty() && is_in_use(self.files.directory());
+        let failure = has_supervisor.then(|| failure::read(&self.files)).flatten();
+        let is_working = has_supervisor && failure.is_none();
+        self.supervised_since =
+            is_working.then(|| self.supervised_since.unwrap_or_else(Instant::now));
+        *self.unsupervised.lock() = (!is_working && !vips.is_empty()).then(|| {
             let addresses: Vec<_> = vips.iter().map(|vip| vip.address.to_string()).collect();
-            unsupervised = Some(addresses.join(", "));
-        }
-        *self.unsupervised.lock() = unsupervised;
+            let suffix = failure.map(|failure| format!(": {failure}"));
+            addresses.join(", ") + &suffix.unwrap_or_default()
+        });
     }
 
     /// Adds new VIPs to `added_vips`, and removes VIPs that have settled.

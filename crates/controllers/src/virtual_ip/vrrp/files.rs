@@ -60,23 +60,40 @@ impl VrrpFiles {
         self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
     }
 
-    /// Writes the rank file of `address`, both on disk and in the supervisor's [`RuntimeDir`]. Either write suffices.
-    pub(super) fn write_rank(&self, address: IpAddr, rank: Rank) -> io::Result<()> {
-        let adjustment = &rank.file_content();
+    /// Returns the file in which the supervisor records that keepalived does not stay up.
+    pub(super) fn failure_file(&self) -> PathBuf {
+        self.0.join("failure.json")
+    }
+
+    /// Writes the file that `path` selects, both on disk and in the supervisor's [`RuntimeDir`]. Either write suffices.
+    pub(super) fn write_shared(
+        &self,
+        path: impl Fn(&Self) -> PathBuf,
+        text: &str,
+    ) -> io::Result<()> {
         let is_in_memory = RuntimeDir::new(self)
             .existing()
-            .is_some_and(|files| write_if_changed(&files.rank_file(address), adjustment).is_ok());
-        match write_if_changed(&self.rank_file(address), adjustment) {
+            .is_some_and(|files| write_if_changed(&path(&files), text).is_ok());
+        match write_if_changed(&path(self), text) {
             Err(error) if !is_in_memory => Err(error),
             _ => Ok(()),
         }
     }
 
+    /// Reads a file that [`Self::write_shared`] has written. The copy in memory takes precedence.
+    pub(super) fn read_shared(&self, path: impl Fn(&Self) -> PathBuf) -> Option<String> {
+        let read = |files: &Self| fs::read_to_string(path(files)).ok();
+        let in_memory = RuntimeDir::new(self).existing();
+        in_memory.as_ref().and_then(read).or_else(|| read(self))
+    }
+
+    pub(super) fn write_rank(&self, address: IpAddr, rank: Rank) -> io::Result<()> {
+        self.write_shared(|files| files.rank_file(address), &rank.file_content())
+    }
+
     /// Returns the rank that keepalived uses for `address`.
     pub(super) fn read_rank(&self, address: IpAddr) -> Rank {
-        let read = |files: &Self| fs::read_to_string(files.rank_file(address)).ok();
-        let in_memory = RuntimeDir::new(self).existing();
-        let text = in_memory.as_ref().and_then(read).or_else(|| read(self));
+        let text = self.read_shared(|files| files.rank_file(address));
         let adjustment = text.and_then(|text| text.trim_end().parse().ok());
         adjustment.map_or(Rank::Unranked, Rank::from_adjustment)
     }

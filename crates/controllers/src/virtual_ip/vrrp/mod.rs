@@ -5,6 +5,7 @@
 //! reports VIPs that do not work.
 
 pub mod controller;
+mod failure;
 mod files;
 mod id_conflicts;
 mod keepalived;

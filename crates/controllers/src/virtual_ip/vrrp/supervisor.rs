@@ -23,6 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::failure::{self, FailureDetector};
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::id_conflicts::{self, IdConflictDetector};
 use super::keepalived::{
@@ -160,6 +161,9 @@ struct Keepalived {
     missing_sources: BTreeSet<IpAddr>,
     /// Listeners that detect unrelated routers which use the same VRRP ID as one of the VIPs.
     id_conflict_detectors: Vec<IdConflictDetector>,
+    failure_detector: FailureDetector,
+    /// The failure that was last passed to the agent.
+    recorded_failure: Option<String>,
 }
 
 impl Keepalived {
@@ -175,6 +179,8 @@ impl Keepalived {
             interface_indexes: BTreeMap::new(),
             missing_sources: BTreeSet::new(),
             id_conflict_detectors: Vec::new(),
+            failure_detector: FailureDetector::default(),
+            recorded_failure: None,
             restart_backoff: Backoff::new(POLL_INTERVAL, Duration::from_secs(10)),
             started_at: Instant::now(),
             next_start: Instant::now(),
@@ -187,6 +193,8 @@ impl Keepalived {
         self.runtime = runtime;
         self.clean_up_stale_processes().await;
         self.reset_ranks();
+        // A record from before a reboot could name this process by coincidence.
+        let _ = failure::record(&self.files, self.recorded_failure.clone());
     }
 
     /// Supervises keepalived. Returns only if keepalived cannot be started.
@@ -195,6 +203,7 @@ impl Keepalived {
             let desired = self.read_configuration();
             self.copy_ranks();
             let desired = desired.filter(|_| !*must_release_vips.borrow());
+            self.record_failure(desired.is_some());
             self.apply_configuration(desired).await?;
             self.record_held_vips();
             self.record_id_conflicts();
@@ -207,6 +216,7 @@ impl Keepalived {
                 // The next keepalived removes any VIPs that this one left on the interface.
                 tracing::error!(?status, "keepalived exited; restarting it");
                 self.running = None;
+                self.failure_detector.last_exit = status.ok();
                 if self.started_at.elapsed() < MIN_UPTIME_FOR_IMMEDIATE_RESTART {
                     self.next_start = Instant::now() + self.restart_backoff.next_delay();
                 } else {
@@ -421,16 +431,31 @@ impl Keepalived {
         // Supervisors up to 0.4.0 ran keepalived from the files on disk.
         let pid_files = [&self.runtime, &self.files].map(VrrpFiles::pid_files);
         for path in pid_files.into_iter().flatten() {
-            let stale = fs::read_to_string(&path).ok();
-            let stale = stale.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
             // A leftover keepalived is recognized by the file's path on its command line.
-            if let Some(stale) = stale
+            if let Some(stale) = read_pid_file(&path)
                 && stale.command_line().contains(&path.clone().into())
             {
                 terminate_process(stale).await;
             }
             // The file usually does not exist. If it cannot be removed, keepalived reports that.
             let _ = file::remove(&path);
+        }
+    }
+
+    fn record_failure(&mut self, is_needed: bool) {
+        let [_, vrrp_pid_file] = self.runtime.pid_files();
+        let process = self
+            .running
+            .as_ref()
+            .and_then(|_| read_pid_file(&vrrp_pid_file));
+        let current = self
+            .failure_detector
+            .observe(Instant::now(), is_needed, process);
+        if current != self.recorded_failure {
+            match failure::record(&self.files, current.clone()) {
+                Ok(()) => self.recorded_failure = current,
+                Err(error) => tracing::debug!(%error, "cannot record the state of keepalived"),
+            }
         }
     }
 
@@ -458,6 +483,10 @@ impl Keepalived {
             tracing::debug!(%error, "cannot record VRRP ID conflicts");
         }
     }
+}
+
+fn read_pid_file(path: &Path) -> Option<ProcessId> {
+    ProcessId::of(fs::read_to_string(path).ok()?.trim().parse().ok()?)
 }
 
 fn interface_index(name: &str) -> Option<u32> {
