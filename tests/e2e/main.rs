@@ -89,6 +89,7 @@ mod rollout_waves;
 mod rollouts;
 mod routing_tests;
 mod sandbox;
+mod saturation;
 mod secrets;
 mod serving;
 mod shared_limits;

@@ -502,7 +502,7 @@ fn encode_degraded_backends(backends: &DegradedBackends) -> String {
         }
         let is_shorter = backends.worst.pop().is_some();
         backends.omitted_count = backends.omitted_count.saturating_add(u32::from(is_shorter));
-        is_shorter
+        is_shorter || backends.reached_limits.pop().is_some()
     })
 }
 

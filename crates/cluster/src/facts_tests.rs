@@ -131,6 +131,11 @@ fn full_facts() -> Facts {
                 in_tunnels: true,
                 since_ms: 8,
             }],
+            reached_limits: vec![hafleet_model::report::ReachedLimit {
+                frontend: Some("web".into()),
+                maxconn: 50,
+                since_ms: 9,
+            }],
         },
         server_reach: ServerReach::Lacking {
             reason: "no server is up".into(),

@@ -558,6 +558,19 @@ pub struct DegradedBackends {
     /// The first few backends whose established connections keep being aborted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aborts: Vec<RecurringAborts>,
+    /// The first few connection limits at which HAProxy stays.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reached_limits: Vec<ReachedLimit>,
+}
+
+/// A `maxconn` that keeps HAProxy from accepting new clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReachedLimit {
+    /// `None` for the limit of the whole process.
+    pub frontend: Option<String>,
+    pub maxconn: u64,
+    /// When the limit was reached, in Unix milliseconds by the node's clock.
+    pub since_ms: i64,
 }
 
 /// Aborts of a backend's established responses or tunnels, for which an inactivity timeout may be responsible.

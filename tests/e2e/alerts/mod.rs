@@ -53,7 +53,7 @@ const SCENARIOS: &[&[Scenario]] = &[
 /// - It clears too quickly to observe.
 /// - It cannot occur while the problem with the ID `rollout` is active.
 /// - It needs a spec from a later release.
-const TESTED_ELSEWHERE: [&str; 30] = [
+const TESTED_ELSEWHERE: [&str; 31] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -72,6 +72,7 @@ const TESTED_ELSEWHERE: [&str; 30] = [
     "haproxy-without-pcre",
     "lb-worse",
     "maintenance",
+    "maxconn-reached",
     "no-leader",
     "requests-unanswered",
     "backend-errors",

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::aborts::AbortTracker;
 use super::activity::ActivityHistory;
 use super::masked::MaskedFailureTracker;
+use super::saturation::SaturationTracker;
 use super::traffic::TrafficTracker;
 
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(5_000, 60_000);
@@ -66,6 +67,7 @@ pub(crate) struct BackendMonitor {
     activity: ActivityHistory,
     traffic: TrafficTracker,
     aborts: AbortTracker,
+    saturation: SaturationTracker,
 }
 
 /// The last known state of a backend.
@@ -124,6 +126,7 @@ impl BackendMonitor {
             activity,
             traffic,
             aborts: AbortTracker::default(),
+            saturation: SaturationTracker::default(),
         }
     }
 
@@ -132,6 +135,15 @@ impl BackendMonitor {
         let with_info = false;
         let output = self.inspector.raw_stats(mask, with_info).await.ok()??;
         block_in_place(|| Statistics::parse(&output.stat)).ok()
+    }
+
+    /// Returns the connections and the limit of the whole process. An HAProxy without clients is not queried.
+    async fn fetch_connection_usage(&self, statistics: &Statistics) -> Option<(u64, u64)> {
+        statistics
+            .rows_of_kind(RowKind::Frontend)
+            .find(|row| row.number("scur") > Some(0))?;
+        let info = self.inspector.info().await.ok()??;
+        Some((info.connections, info.max_connections))
     }
 
     /// Updates the backend snapshots. Returns `None` if HAProxy does not respond.
@@ -146,6 +158,8 @@ impl BackendMonitor {
         let time = (Instant::now(), jiff::Timestamp::now().as_millisecond());
         let tunnel_timeout = |backend: &str| self.inspector.tunnel_timeout(backend);
         self.aborts.observe(time, pid, &statistics, tunnel_timeout);
+        let usage = self.fetch_connection_usage(&statistics).await;
+        self.saturation.observe(time, &statistics, usage);
 
         let backends = || statistics.rows_of_kind(RowKind::Backend);
         let (healthy, suspect): (Vec<_>, Vec<_>) =
@@ -333,6 +347,7 @@ impl BackendMonitor {
             worst,
             omitted_count: saturating_u32(omitted),
             aborts: self.aborts.reports(),
+            reached_limits: self.saturation.reports(),
         };
         self.cluster
             .update_report(|report| report.degraded_backends = backends);
@@ -600,6 +615,7 @@ impl Reconcile for BackendMonitor {
         if !has_responded {
             // Backend states are unknown, so none are reported. The data plane reports that HAProxy is unresponsive.
             self.backends.clear();
+            self.saturation = SaturationTracker::default();
         }
         self.publish_failures();
         // Publish the traffic analysis after the failures. A command that waits for the analysis of a new revision then

@@ -17,6 +17,7 @@ mod processes;
 pub(crate) mod reach;
 pub(crate) mod resilience;
 pub(crate) mod route_monitor;
+mod saturation;
 pub(crate) mod status;
 mod teams;
 pub(crate) mod traffic;

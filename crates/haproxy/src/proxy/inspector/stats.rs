@@ -17,7 +17,7 @@ use super::super::traffic::NodeTraffic;
 use super::Inspector;
 use crate::render;
 use crate::render::RenderedBackend;
-use crate::runtime::{Command, RuntimeError, RuntimeSocket, ServedCertificate};
+use crate::runtime::{Command, Info, RuntimeError, RuntimeSocket, ServedCertificate};
 
 /// The timeout for a traffic query. It is short because traffic queries run one at a time, so a slow query delays all
 /// other callers.
@@ -147,6 +147,15 @@ impl Inspector {
             Ok(stats)
         })
         .await
+    }
+
+    /// Returns `show info` of the active process, or `None` if HAProxy is not running.
+    ///
+    /// # Errors
+    /// Fails if HAProxy does not respond.
+    pub async fn info(&self) -> Result<Option<Info>, RuntimeError> {
+        self.query_active(|socket| async move { socket.info().await })
+            .await
     }
 
     /// Removes the unused `server-template` slots from a statistics page, and replaces the states that ejection and
