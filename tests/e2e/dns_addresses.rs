@@ -14,6 +14,8 @@ use hafleet_tests::knot::{Knot, TSIG_SECRET};
 use hafleet_tests::{Fleet, elb, is_long_run, wait_for};
 use serde_json::Value;
 
+use crate::status_problems::wait_problem;
+
 #[test]
 #[ignore = "needs root"]
 fn publishes_addresses_from_instance_metadata() {
@@ -51,6 +53,13 @@ fn publishes_addresses_from_instance_metadata() {
     assert_eq!(
         route53.addresses(zone, private_name),
         ["10.9.9.1", "10.9.9.2"]
+    );
+
+    let problem = wait_problem(&dns_fleet.fleet, "dns-not-as-wanted", |_| true);
+    assert_eq!(problem.subject, DNS_NAME, "the private name is complete");
+    assert_eq!(
+        problem.cause,
+        "n2 is in service without an address to publish; check `addresses.ipv6` in agent.toml"
     );
 
     // Check that DNS follows a changed public address. The agent polls the instance metadata only once per minute, so

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::current::{attached_checks, published_nodes};
 use super::messages::{
-    describe_delegation, describe_drift, describe_lease_conflict, describe_rejection,
-    describe_repeated_drift, nodes_with_verb,
+    describe_delegation, describe_drift, describe_lease_conflict, describe_missing_addresses,
+    describe_rejection, describe_repeated_drift, nodes_with_verb,
 };
 use super::name_state::{NameState, are_same_sets};
 use super::{PublicationInput, SpecZone};
@@ -188,6 +188,9 @@ impl DecisionContext<'_> {
                 decision
                     .held_back
                     .extend(self.capacity_message(spec_name, &excluded));
+                decision
+                    .held_back
+                    .extend(describe_missing_addresses(&spec_name.addresses, nodes));
                 if decision.lease.may_write() {
                     let required_checks =
                         desired_checks(spec_name, nodes, &selection, &self.input.tls_ports);

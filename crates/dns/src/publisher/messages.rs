@@ -1,9 +1,13 @@
 //! Status messages for DNS names whose records differ from the desired state.
 
+use std::collections::BTreeMap;
+
 use hafleet_model::NodeId;
 use hafleet_model::spec::Drift;
+use hafleet_model::spec::NodeAddress;
 
 use crate::lease::Lease;
+use crate::service::{NodeObservation, PublicationState};
 
 pub(super) fn describe_drift(drift: Drift) -> String {
     let reaction = match drift {
@@ -34,6 +38,30 @@ pub(super) fn nodes_with_verb(nodes: &[NodeId]) -> String {
     format!("{} {verb}", hafleet_kit::abridged(nodes.iter(), MAX_LISTED))
 }
 
+/// Names the nodes that are in service, but lack an address of one of the `kinds` that a name publishes.
+pub(super) fn describe_missing_addresses(
+    kinds: &[NodeAddress],
+    nodes: &BTreeMap<NodeId, NodeObservation>,
+) -> Vec<String> {
+    let messages = kinds.iter().filter_map(|kind| {
+        let key = match kind {
+            NodeAddress::Public => "public",
+            NodeAddress::Private => "private",
+            NodeAddress::Ipv6 => "ipv6",
+            NodeAddress::Vip => return None,
+        };
+        let lacking = nodes.iter().filter(|(_, node)| {
+            node.publication_state() == PublicationState::InService && !node.addresses.contains_key(kind)
+        });
+        let lacking: Vec<_> = lacking.map(|(id, _)| id.clone()).collect();
+        (!lacking.is_empty()).then(|| {
+            let nodes = nodes_with_verb(&lacking);
+            format!("{nodes} in service without an address to publish; check `addresses.{key}` in agent.toml")
+        })
+    });
+    messages.collect()
+}
+
 pub(super) fn describe_rejection(reason: &str) -> String {
     format!("the provider rejected the change: {reason}")
 }
@@ -57,5 +85,41 @@ pub(super) fn describe_lease_conflict(lease: &Lease) -> Option<String> {
         Lease::Foreign { fleet } => Some(format!(
             "the name belongs to another fleet ({fleet}); run `hafleet dns release` in that fleet"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_in_service_needs_the_published_addresses() {
+        let node = NodeObservation {
+            addresses: [(NodeAddress::Private, [10, 0, 0, 1].into())].into(),
+            weight: 100,
+            is_live: true,
+            is_serving: true,
+            lacks_servers: false,
+            is_behind: false,
+            has_spec: true,
+            is_drained: false,
+            is_leaving: false,
+            probe: None,
+        };
+        let drained = NodeObservation {
+            is_drained: true,
+            ..node.clone()
+        };
+        let nodes = [
+            ("lb1".parse().unwrap(), node),
+            ("lb2".parse().unwrap(), drained),
+        ]
+        .into();
+        let describe = |kinds: &[NodeAddress]| describe_missing_addresses(kinds, &nodes).concat();
+        assert_eq!(describe(&[NodeAddress::Private, NodeAddress::Vip]), "");
+        assert_eq!(
+            describe(&[NodeAddress::Private, NodeAddress::Public]),
+            "lb1 is in service without an address to publish; check `addresses.public` in agent.toml"
+        );
     }
 }
