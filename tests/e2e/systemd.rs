@@ -4,15 +4,16 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::process::Process;
 use hafleet_tests::systemd::Systemd;
-use hafleet_tests::{Fleet, host, wait_for, wait_until};
+use hafleet_tests::{Fleet, host, repeat_for, wait_for, wait_until};
 
 use crate::EXIT_INVALID;
+use crate::status_problems::{problems_seen_by, wait_problem};
 
 const UNIT: &str = "hafleet.service";
 const LOG: &str = "/run/hafleet.log";
@@ -281,6 +282,75 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
 }
 
+/// Replaces libssl under a running HAProxy, as dpkg does. With `hides_mappings`, HAProxy gets its privileges from file
+/// capabilities, as in the container image, so that the agent cannot read its `/proc/PID/maps`.
+fn assert_replaced_library_is_reported_until_a_reload(hides_mappings: bool) {
+    let fleet = Fleet::builder().prepare();
+    let Some(systemd) = boot(&fleet) else {
+        return;
+    };
+    let succeeds = |script: &str| systemd.run("sh", &["-ec", script]).status.success();
+    if hides_mappings {
+        let unit = "[Service]\nUser=hafleet\nStateDirectory=hafleet\nKillMode=process\nExecStart=/usr/local/bin/hafleet agent\n";
+        systemd.write(&format!("/units/{UNIT}"), unit);
+        assert!(succeeds(
+            "/usr/sbin/setcap cap_net_bind_service=+ep /usr/sbin/haproxy"
+        ));
+        systemd.systemctl_checked(&["daemon-reload"]);
+    }
+    for number in fleet.all_except(&[SYSTEMD_NODE]) {
+        fleet.node(number).start_agent();
+    }
+    systemd.systemctl_checked(&["start", UNIT]);
+    fleet.wait_formed();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let read_maps =
+        "setpriv --reuid hafleet --regid hafleet --clear-groups cat /proc/$(pidof -s haproxy)/maps";
+    assert!(!hides_mappings || !succeeds(read_maps));
+    let is_reported = || {
+        let problems = problems_seen_by(&fleet, "ada").expect("a status");
+        problems
+            .iter()
+            .any(|problem| problem.id == "haproxy-outdated")
+    };
+    // The agent checks every 10 s.
+    let assert_stays_unreported = || {
+        repeat_for(Instant::now(), Duration::from_secs(12), || {
+            assert!(!is_reported())
+        })
+    };
+    assert_stays_unreported();
+
+    assert!(succeeds(
+        "for file in /usr/lib/*/libssl.so.3; do cp -p $file $file.new; mv $file.new $file; done"
+    ));
+    // needrestart restarts the agent, which must not forget the old library.
+    systemd.systemctl_checked(&["restart", UNIT]);
+    let problem = wait_problem(&fleet, "haproxy-outdated", |_| true);
+    assert!(
+        problem.cause.starts_with("libssl.so.3 was replaced"),
+        "{problem:?}"
+    );
+    assert_eq!(problem.next_step, "hafleet node reload n3");
+    let check = fleet.client().run(&["check", "security"]);
+    assert!(check.stdout.contains("haproxy-outdated"), "{check}");
+    fleet.client().run(&["node", "reload", "n3"]).expect_code(0);
+    wait_until("the problem clears", FLEET_TIMEOUT, || !is_reported());
+    assert_stays_unreported();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn replaced_library_is_reported_until_a_reload() {
+    assert_replaced_library_is_reported_until_a_reload(false);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn replaced_library_is_reported_although_haproxy_hides_its_mappings() {
+    assert_replaced_library_is_reported_until_a_reload(true);
+}
+
 /// The machine's syslog socket. `/dev/log` would belong to the host.
 const SYSLOG_SOCKET: &str = "/run/systemd/journal/dev-log";
 
@@ -492,7 +562,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     };
     let power_on = || systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     power_off();
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     power_on();
     fleet.wait_served_by(&[SYSTEMD_NODE], "first");
     eprintln!("served after {:?}", started.elapsed());

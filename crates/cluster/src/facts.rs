@@ -765,13 +765,14 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
     }
 }
 
-/// Truncates the four strings so that together they fit in one gossip value.
+/// Truncates the strings so that together they fit in one gossip value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
     let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {
         handover: truncate(&data_plane.handover),
         version: data_plane.version.as_ref().map(shorten),
         installed_version: data_plane.installed_version.as_ref().map(shorten),
+        replaced_file: data_plane.replaced_file.as_ref().map(shorten),
         crash_loop: data_plane.crash_loop.as_ref().map(|crash_loop| CrashLoop {
             last_exit_status: shorten(&crash_loop.last_exit_status),
             ..crash_loop.clone()

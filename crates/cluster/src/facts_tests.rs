@@ -324,6 +324,7 @@ fn oversized_facts() -> Facts {
         handover: oversized_text(),
         version: Some(oversized_text()),
         installed_version: Some(oversized_text()),
+        replaced_file: Some(oversized_text()),
         crash_loop: Some(CrashLoop {
             count: u32::MAX,
             since_ms: i64::MIN,

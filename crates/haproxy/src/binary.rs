@@ -1,5 +1,6 @@
 //! Locates the installed HAProxy binary and detects its version.
 
+use std::ffi::OsStr;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -173,9 +174,20 @@ async fn detect_version(path: &Path) -> Result<Version, BinaryError> {
     })
 }
 
-async fn probe_output(path: &Path, flag: &str) -> Result<String, BinaryError> {
+/// Lists the shared libraries that the binary at `path` loads. The list is empty for a static binary or a script.
+pub(crate) async fn linked_libraries(path: &Path) -> Result<Vec<PathBuf>, BinaryError> {
+    // A line has the form `libssl.so.3 => /lib/libssl.so.3 (0x…)`.
+    let output = probe_output(Path::new("ldd"), path).await?;
+    let words = output.split_whitespace();
+    Ok(words
+        .filter(|word| word.starts_with('/'))
+        .map(PathBuf::from)
+        .collect())
+}
+
+async fn probe_output(path: &Path, argument: impl AsRef<OsStr>) -> Result<String, BinaryError> {
     let output = Command::new(path)
-        .arg(flag)
+        .arg(argument)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();

@@ -519,6 +519,9 @@ pub struct DataPlane {
     /// The version of the installed binary, if it differs from the running version.
     #[serde(rename = "installed", default)]
     pub installed_version: Option<String>,
+    /// The name of a library or binary that the process still uses, although the file has been replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_file: Option<String>,
     /// Recent crashes, if HAProxy keeps exiting.
     #[serde(rename = "ends", default)]
     pub crash_loop: Option<CrashLoop>,

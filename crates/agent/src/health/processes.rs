@@ -2,7 +2,7 @@
 
 use hafleet_cluster::Member;
 use hafleet_model::report::{
-    ApplyState, DataPlane, DataPlaneHealth, LocalConfiguration, NodeReport, StallReason,
+    ApplyState, DataPlaneHealth, LocalConfiguration, NodeReport, StallReason,
 };
 use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
@@ -79,32 +79,41 @@ fn crash_loop_problem(report: &NodeReport, level: Level) -> Option<Problem> {
     })
 }
 
-/// Reports the nodes that still run the old HAProxy binary after a package upgrade.
+/// Reports the nodes that still run the old HAProxy binary or an old library after a package upgrade.
 pub(crate) fn outdated_haproxy_problem<'a>(
     reports: impl Iterator<Item = &'a NodeReport>,
 ) -> Option<Problem> {
     // `installed_version` is set only if it differs from the running version.
     let outdated = reports.filter_map(|report| {
-        let DataPlane {
-            version,
-            installed_version: installed,
-            ..
-        } = &report.data_plane;
-        Some((report, version.as_ref()?, installed.as_ref()?))
+        let haproxy = &report.data_plane;
+        let cause = match haproxy
+            .version
+            .as_ref()
+            .zip(haproxy.installed_version.as_ref())
+        {
+            Some((running, installed)) => {
+                format!("{running} is running, but {installed} is installed")
+            }
+            None => format!(
+                "{} was replaced after HAProxy started, so its fixes are not in effect",
+                haproxy.replaced_file.as_ref()?
+            ),
+        };
+        Some((report, cause))
     });
     let outdated: Vec<_> = outdated.collect();
-    let (_, running, installed) = outdated.first()?;
+    let (_, cause) = outdated.first()?;
     let nodes: Vec<_> = outdated
         .iter()
         .map(|(report, ..)| report.id.to_string())
         .collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
     let symptom = format!(
-        "{} {verb} an older HAProxy than the installed version",
+        "{} {verb} an older HAProxy or library than the installed version",
         format_names(&nodes)
     );
     Some(Problem {
-        cause: format!("{running} is running, but {installed} is installed"),
+        cause: cause.clone(),
         remedy: format!("hafleet node reload {}", nodes.join(" ")),
         nodes,
         ..problem("haproxy-outdated", Level::Warning, symptom)

@@ -399,7 +399,8 @@ fn status_problems(view: &View) -> Vec<Problem> {
     problems.retain(|problem| STATUS_PROBLEM_IDS.contains(&&*problem.id));
     let local_report = view.local_member().map(|local| &*local.report);
     let outdated = outdated_haproxy_problem(local_report.into_iter()).map(|problem| Problem {
-        symptom: "The running HAProxy is older than the installed version".to_owned(),
+        symptom: "The running HAProxy or one of its libraries is older than the installed version"
+            .to_owned(),
         remedy: "hafleet node reload NODE".to_owned(),
         ..problem
     });

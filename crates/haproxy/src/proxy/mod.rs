@@ -25,6 +25,7 @@ mod file_drift;
 mod host_addresses;
 mod inspector;
 mod interrupted_apply;
+mod libraries;
 mod local_peer;
 mod log_stream;
 mod manual_states;
@@ -92,6 +93,7 @@ use adopt::ActiveProcess;
 use apply::LastApply;
 use exits::ExitHistory;
 use file_drift::FileReads;
+use libraries::LibraryCheck;
 use old_processes::OldProcesses;
 use pending_removals::PendingRemovals;
 use pending_servers::PendingServers;
@@ -161,6 +163,7 @@ pub struct Proxy {
     /// The cached version of the binary on disk, which a package upgrade can change while HAProxy runs.
     installed_version: InstalledVersion,
     host_scan: Option<HostScan>,
+    libraries: LibraryCheck,
     /// Times the steps of the current apply. Do not rename the steps, because their names are metric labels.
     stopwatch: Stopwatch,
     /// The lock on the data directory of the adopted HAProxy. It is `Some` only if that HAProxy was started in another
@@ -234,6 +237,7 @@ impl Proxy {
             installed_version: InstalledVersion::default(),
             stopwatch: Stopwatch::default(),
             host_scan: None,
+            libraries: LibraryCheck::default(),
             _previous_dir_lock: adopted.previous_dir_lock,
         };
         proxy.refresh_service_process().await;
@@ -329,6 +333,12 @@ impl Proxy {
         match self.inspector.check_active(&current).await {
             Ok(Some(info)) => {
                 report.health = DataPlaneHealth::Up;
+                let is_on_host = !self.inspector.settings().process.allows_container();
+                let binary = is_on_host.then_some(self.binary.path.as_path());
+                report.replaced_file = self
+                    .libraries
+                    .replaced_file(current.process, info.uptime, binary)
+                    .await;
                 self.poll_unresolved_servers(&current);
                 self.report_versions(&mut report, info.version).await;
             }
