@@ -153,14 +153,15 @@ impl ProcessId {
         self.is_alive().then_some(uid)
     }
 
-    /// Returns whether the process has `path` as its `argv[0]`. Returns `false` for a process outside hafleet's mount
-    /// namespace, where the same path may be a different file.
+    /// Returns whether the process has `path` as its `argv[0]`. Returns `false` for a process in a container, where
+    /// the same path may be a different file. Another mount namespace alone is no container, because systemd creates one at
+    /// each start of a sandboxed unit.
     pub(crate) fn was_started_as(self, path: &Path) -> bool {
         let arguments = self.command_line();
         arguments
             .first()
             .is_some_and(|argument| Path::new(argument) == path)
-            && self.shares("mnt")
+            && (self.shares("mnt") || self.shares("pid"))
     }
 
     /// Returns the listening TCP sockets. The list is empty if the process cannot be inspected.
