@@ -6,8 +6,10 @@ use std::fmt;
 use crate::error::SourceError;
 use crate::instance::Instance;
 
-/// The maximum number of values in one filter (Amazon EC2 API Reference, `DescribeInstances`).
+/// The maximum number of values in all filters of a request (Amazon EC2 User Guide, "Filtering considerations").
 const MAX_FILTER_VALUES: usize = 200;
+/// The maximum number of calls for one query. Each further long filter multiplies their number.
+const MAX_CALLS: usize = 100;
 const INSTANCE_ID: &str = "instance-id";
 
 /// A query for running instances.
@@ -36,13 +38,27 @@ pub type Filters = BTreeMap<String, Vec<String>>;
 impl InstanceQuery {
     /// Returns the filters of each `DescribeInstances` call that the query needs. Their results must be merged.
     ///
-    /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. A list of
-    /// security groups that exceeds the limit for one filter is also split across calls.
+    /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. Filters
+    /// that exceed the limit for one request are also split across calls.
     ///
     /// # Errors
     /// Fails if the query cannot be expressed as EC2 filters.
     pub fn calls(&self) -> Result<Vec<Filters>, SourceError> {
-        Ok(self.split_by_security_group(&self.common_filters()?))
+        let mut calls = self.split_by_security_group(&self.common_filters()?);
+        while let Some(index) = calls
+            .iter()
+            .position(|call| count_values(call) > MAX_FILTER_VALUES)
+        {
+            let parts = split_longest_filter(&calls.remove(index));
+            if parts.len() < 2 || calls.len() + parts.len() > MAX_CALLS {
+                let reason = format!(
+                    "it does not fit in {MAX_CALLS} EC2 requests of {MAX_FILTER_VALUES} values each; list fewer values"
+                );
+                return Err(SourceError::unconfigured("the set of filters", reason));
+            }
+            calls.splice(index..index, parts);
+        }
+        Ok(calls)
     }
 
     /// Returns the filters that all calls share: every filter except the security groups.
@@ -75,15 +91,6 @@ impl InstanceQuery {
                 ));
             }
         }
-        if let Some((name, _)) = common_filters
-            .iter()
-            .find(|(_, values)| values.len() > MAX_FILTER_VALUES)
-        {
-            return Err(SourceError::unconfigured(
-                format!("the filter {name}"),
-                format!("it exceeds EC2's limit of {MAX_FILTER_VALUES} values"),
-            ));
-        }
         Ok(common_filters)
     }
 
@@ -102,11 +109,11 @@ impl InstanceQuery {
         Some(ids).filter(|ids| has_only_id_filter && ids.iter().all(is_exact_id))
     }
 
-    /// Splits `ids` into chunks that fit in one EC2 filter, and returns a copy of this query for each chunk. In each
-    /// copy, the chunk's ID filter replaces `filters`.
+    /// Splits `ids` into chunks that fit in one request beside the filter for running instances, and returns a copy of
+    /// this query for each chunk. In each copy, the chunk's ID filter replaces `filters`.
     pub fn with_ids(&self, ids: &BTreeSet<String>) -> Vec<Self> {
         let ids: Vec<_> = ids.iter().cloned().collect();
-        let queries = ids.chunks(MAX_FILTER_VALUES).map(|ids| Self {
+        let queries = ids.chunks(MAX_FILTER_VALUES - 1).map(|ids| Self {
             filters: [(INSTANCE_ID.to_owned(), ids.iter().cloned().collect())].into(),
             ..self.clone()
         });
@@ -131,14 +138,40 @@ impl InstanceQuery {
         let (ids, names): (Vec<_>, Vec<_>) = groups.partition(|group| group.starts_with("sg-"));
         let mut calls = Vec::new();
         for (filter, groups) in [("instance.group-id", ids), ("instance.group-name", names)] {
-            for chunk in groups.chunks(MAX_FILTER_VALUES) {
+            if !groups.is_empty() {
                 let mut call = common.clone();
-                call.insert(filter.to_owned(), chunk.to_vec());
+                call.insert(filter.to_owned(), groups);
                 calls.push(call);
             }
         }
         calls
     }
+}
+
+fn count_values(filters: &Filters) -> usize {
+    filters.values().map(Vec::len).sum()
+}
+
+/// Divides the values of the longest filter among several calls. Together they match the same instances as `filters`,
+/// because an instance must match any one value.
+fn split_longest_filter(filters: &Filters) -> Vec<Filters> {
+    let mut others = filters.clone();
+    let longest = filters.iter().max_by_key(|(_, values)| values.len());
+    let Some((name, values)) = longest.and_then(|(name, _)| others.remove_entry(name)) else {
+        return Vec::new();
+    };
+    let room = MAX_FILTER_VALUES.saturating_sub(count_values(&others));
+    let length = match room >= MAX_FILTER_VALUES / 4 {
+        true => room,
+        // Other filters are long too, and must be split as well.
+        false => values.len().div_ceil(2),
+    };
+    let calls = values.chunks(length).map(|chunk| {
+        let mut call = others.clone();
+        call.insert(name.clone(), chunk.to_vec());
+        call
+    });
+    calls.collect()
 }
 
 /// Formats the query for `hafleet source list`, with a space before each `name=value`.
@@ -215,7 +248,35 @@ mod tests {
             .iter()
             .map(|call| call["instance.group-id"].len())
             .collect();
-        assert_eq!(sizes, [200, 1]);
+        assert_eq!(sizes, [199, 2]);
+    }
+
+    #[test]
+    fn calls_fit_the_limit_and_cover_each_combination_once() {
+        for (groups, ids, expected_calls) in [
+            (1, 198, 1),
+            (1, 199, 2),
+            (30, 200, 2),
+            (200, 200, 6),
+            (450, 3, 3),
+        ] {
+            let values = |count: usize| (0..count).map(|number| number.to_string()).collect();
+            let query = InstanceQuery {
+                security_groups: values(groups),
+                filters: [(INSTANCE_ID.to_owned(), values(ids))].into(),
+                ..InstanceQuery::default()
+            };
+            let calls = query.calls().unwrap();
+            assert_eq!(calls.len(), expected_calls, "{groups} groups, {ids} IDs");
+            let mut pairs = BTreeSet::new();
+            for call in &calls {
+                assert!(call.values().flatten().count() <= 200);
+                for group in &call["instance.group-name"] {
+                    assert!(call[INSTANCE_ID].iter().all(|id| pairs.insert((group, id))));
+                }
+            }
+            assert_eq!(pairs.len(), groups * ids);
+        }
     }
 
     #[test]
@@ -235,14 +296,14 @@ mod tests {
         };
         assert_eq!(with_vpc.only_ids(), None);
 
-        // A batch of IDs is split at the limit of 200 values per filter.
+        // Each part of a batch leaves room for the state filter.
         let many = (0..401).map(|number| format!("i-{number}")).collect();
         let sizes: Vec<_> = by_id
             .with_ids(&many)
             .iter()
             .map(|query| query.only_ids().unwrap().len())
             .collect();
-        assert_eq!(sizes, [200, 200, 1]);
+        assert_eq!(sizes, [199, 199, 3]);
     }
 
     #[test]
@@ -252,7 +313,13 @@ mod tests {
             vpc: Some("vpc-1".into()),
             ..query(&[])
         };
-        let many = (0..201).map(|number| number.to_string()).collect();
+        let many = (0..20_000).map(|number| number.to_string()).collect();
+        let tags = InstanceQuery {
+            tags: (0..200)
+                .map(|tag| (tag.to_string(), String::new()))
+                .collect(),
+            ..query(&[])
+        };
         for (query, fragment) in [
             (
                 with_filter("instance-state-name", BTreeSet::new()),
@@ -260,6 +327,7 @@ mod tests {
             ),
             (with_filter("vpc-id", BTreeSet::new()), "twice"),
             (with_filter("image-id", many), "200"),
+            (tags, "200"),
         ] {
             let error = query.calls().unwrap_err();
             assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");

@@ -14,7 +14,7 @@ use crate::client::Ec2Client;
 use crate::pagination::Paginator;
 use crate::region_client::RegionClient;
 
-/// The maximum number of values in one filter (Amazon EC2 API Reference, `Filter`).
+/// The maximum number of values in all filters of a request (Amazon EC2 User Guide, "Filtering considerations").
 const MAX_FILTER_VALUES: usize = 200;
 
 const ASSOCIATE: &str = "AssociateAddress";
@@ -184,7 +184,7 @@ fn no_retries() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled())
 }
 
-/// Builds filters on the field `name`. Splits `values` across several filters if they exceed `MAX_FILTER_VALUES`.
+/// Splits `values` into filters on the field `name`. Each must be the only filter of its request.
 fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     let values: Vec<_> = values.iter().cloned().collect();
     let chunks = values.chunks(MAX_FILTER_VALUES);

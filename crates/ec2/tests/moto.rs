@@ -122,6 +122,32 @@ async fn instances_are_filtered_by_security_group_tag_and_vpc() {
 }
 
 #[tokio::test]
+async fn requests_stay_within_the_limit_of_filter_values() {
+    let cloud = MockAws::start();
+    let ec2 = connect(settings(&cloud));
+    let group = cloud.add_security_group("web");
+    let id = cloud.launch_instance(&group, &[]);
+    let with_unknown = |prefix: &str, known: &str| -> BTreeSet<String> {
+        let unknown = (1..250).map(|number| format!("{prefix}-{number:017x}"));
+        unknown.chain([known.to_owned()]).collect()
+    };
+    let ids = with_unknown("i", &id);
+    let by_id = InstanceQuery {
+        filters: [("instance-id".to_owned(), ids.clone())].into(),
+        ..InstanceQuery::default()
+    };
+    let by_id_and_group = InstanceQuery {
+        security_groups: with_unknown("sg", &group),
+        ..by_id.clone()
+    };
+    for query in [by_id, by_id_and_group] {
+        let found = ec2.cached_instances(&query, Duration::ZERO).await.unwrap();
+        assert!(matches!(found.as_slice(), [instance] if instance.id == id));
+    }
+    assert_eq!(ec2.states(None, &ids).await.unwrap()[&id], "running");
+}
+
+#[tokio::test]
 async fn reads_all_pages_and_fails_if_any_page_fails() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));

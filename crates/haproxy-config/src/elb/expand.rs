@@ -22,7 +22,7 @@ use hafleet_model::spec::{
 use super::ciphers::{ciphers, common_ciphers, min_version};
 use super::log_format;
 
-/// The maximum number of values in one EC2 filter.
+/// The maximum number of values in one filter of an EC2 source.
 const MAX_FILTER_VALUES: usize = 200;
 
 /// Returns `spec` with the frontends and backends of its load balancers appended.
