@@ -349,6 +349,56 @@ fn startup_errors(binary: &str) -> [String; 2] {
     [checked.stderr, started.stderr]
 }
 
+/// Without `CAP_SYS_PTRACE`, the agent can read the namespace links of neither process.
+#[test]
+#[ignore = "needs root"]
+fn agent_stops_its_own_stray_but_not_the_haproxy_of_a_container() {
+    let fleet = Fleet::builder().nodes(1).settings(|settings| {
+        let launcher = ["setpriv", "--bounding-set", "-sys_ptrace"];
+        settings.launcher = launcher.map(str::to_owned).into();
+    });
+    let fleet = fleet.start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let arguments = fleet.node(1).wait_single_haproxy().arguments();
+    // Both processes have the command line of the agent's HAProxy, but their own files.
+    let script = "mount -t tmpfs tmpfs \"$0\" && mkdir -p \"${4%/*}\" \"${6%/*}\" && \
+        printf 'frontend f\\n timeout client 1s\\n bind :8099\\n' > \"$4\" && \"$@\" && exec sleep 600";
+    let start = |flags: &[&str]| {
+        let before = fleet.outside().processes();
+        let mut command = std::process::Command::new("unshare");
+        command.args(flags).args(["--mount", "sh", "-c", script]);
+        command
+            .arg(&fleet.node(1).settings().home)
+            .args(&arguments[..6]);
+        let child = fleet.outside().spawn(&mut command);
+        let haproxy = wait_for("HAProxy starts", FLEET_TIMEOUT, || {
+            let mut new = fleet.outside().processes();
+            new.retain(|process| !before.contains(process));
+            let has_started = new.iter().any(|process| process.program == "sleep");
+            new.retain(|process| has_started && process.program == "haproxy");
+            match new.as_slice() {
+                [haproxy] => Ok(haproxy.clone()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        (child, haproxy)
+    };
+    fleet.kill_agent(1);
+    let (container, in_container) = start(&["--pid", "--fork", "--kill-child"]);
+    let (shell, stray) = start(&[]);
+
+    fleet.restart_agent(1);
+    wait_until("the stray exits", FLEET_TIMEOUT, || !stray.is_running());
+    fleet.wait_formed();
+    fleet.apply_and_wait(1, &fleet.spec("second"));
+    fleet.node(1).wait_single_haproxy();
+    assert!(in_container.is_running());
+    for mut child in [container, shell] {
+        child.kill().expect("the child should be killed");
+        child.wait().expect("the child should exit");
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn missing_haproxy_is_reported() {

@@ -187,6 +187,38 @@ fn reloads_a_master_but_not_a_foreground_process() {
 
 #[test]
 #[ignore = "needs root"]
+fn daemon_of_a_container_with_the_same_paths_keeps_running() {
+    let (fixture, _, instance) = UpdateFixture::with_instance();
+    let script = "mount -t tmpfs tmpfs \"${0%/*}\" && printf 'frontend f\\n bind :8099\\n' > \"$0\" && \
+        haproxy -q -D -f \"$0\" && exec sleep 600";
+    let network = Namespace::new("container");
+    let mut command = Command::new("unshare");
+    command.args([
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "sh",
+        "-c",
+        script,
+    ]);
+    let mut container = network.spawn(command.arg(fixture.path("haproxy.cfg")));
+    let runs = |program: &str| {
+        let processes = network.processes();
+        processes.iter().any(|process| process.program == program)
+    };
+    wait_until("the container starts", WAIT_TIMEOUT, || runs("sleep"));
+
+    let output = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
+    assert!(output.stdout.contains("HAProxy started"), "{output}");
+    fixture.assert_serves_instances(&[&instance]);
+    assert!(runs("haproxy"));
+    container.kill().unwrap();
+    container.wait().unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
 fn preserves_ownership_and_bind_mounts() {
     let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);

@@ -73,8 +73,10 @@ impl RunMode {
             );
             return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
+        // The new daemon stops these processes. One in a container may only have the same paths.
+        let ids = processes.iter().map(|process| process.id);
         Ok(Self::Daemons(
-            processes.iter().map(|process| process.id).collect(),
+            ids.filter(|id| id.shares_pid_namespace()).collect(),
         ))
     }
 }

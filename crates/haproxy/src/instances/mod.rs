@@ -388,6 +388,16 @@ impl ProcessId {
         last.unwrap_or(self.pid)
     }
 
+    /// Returns whether the process is provably in hafleet's PID namespace.
+    pub fn shares_pid_namespace(self) -> bool {
+        let link = |name: &str| fs::read_link(format!("/proc/{name}/ns/pid"));
+        if let (Ok(own), Ok(other)) = (link("self"), link(&self.pid.to_string())) {
+            return own == other;
+        }
+        // Reading the link needs ptrace access, but `NSpid` does not. It has one more PID for each nested namespace.
+        self.status_field("NSpid:") == Some(self.pid.to_string())
+    }
+
     fn status_field(self, field: &str) -> Option<String> {
         let text = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let value = text.lines().find_map(|line| line.strip_prefix(field))?;

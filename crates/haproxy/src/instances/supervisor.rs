@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::option_value;
-use crate::process::{ProcessId, shares_pid_namespace};
+use crate::process::ProcessId;
 
 const INIT_PID: u32 = 1;
 const SHORT_CONTAINER_ID_LEN: usize = 12;
@@ -24,7 +24,7 @@ pub enum Supervisor {
 
 pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> Supervisor {
     let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).unwrap_or_default();
-    if !shares_pid_namespace(process) {
+    if !process.shares_pid_namespace() {
         return Supervisor::Container(parse_container_id(&cgroups));
     }
     if is_started_by_agent(arguments) {

@@ -1,7 +1,6 @@
 //! Persists what HAProxy runs, and finds the managed processes again after the agent restarts.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -102,7 +101,7 @@ pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     let mut processes: Vec<_> = processes_with_first_argument("-D")
         .filter_map(|process| {
             let (process_config, pid_file) = agent_start_paths(process)?;
-            if !configs.contains(&process_config) || !shares_pid_namespace(process) {
+            if !configs.contains(&process_config) || !process.shares_pid_namespace() {
                 return None;
             }
             let process_number = files.process_number_of(&pid_file)?;
@@ -134,14 +133,4 @@ pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)
     let is_agent_command = daemon_flag == "-D" && config_flag == "-f" && pid_file_flag == "-p";
     let config = ConfigCopy::original(config.as_ref()).unwrap_or_else(|| config.into());
     is_agent_command.then(|| (config, pid_file.into()))
-}
-
-/// Returns whether `process` is in hafleet's PID namespace. A process that cannot be inspected is assumed to be in it.
-pub(crate) fn shares_pid_namespace(process: ProcessId) -> bool {
-    let own_namespace = fs::read_link("/proc/self/ns/pid");
-    let other_namespace = fs::read_link(format!("/proc/{}/ns/pid", process.pid));
-    match (own_namespace, other_namespace) {
-        (Ok(own_namespace), Ok(other_namespace)) => own_namespace == other_namespace,
-        _ => true,
-    }
 }

@@ -15,7 +15,7 @@ mod start;
 
 pub(crate) use applied::{
     AppliedState, AppliedStateFile, ManagedProcess, agent_start_paths, find_managed, read_applied,
-    shares_pid_namespace, write_applied,
+    write_applied,
 };
 pub(crate) use config_copy::ConfigCopy;
 pub use identity::ProcessId;

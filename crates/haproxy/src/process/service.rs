@@ -13,7 +13,6 @@ use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::ProcessId;
-use super::applied::shares_pid_namespace;
 use super::start::haproxy_environment;
 use crate::instances::config_arguments;
 
@@ -248,7 +247,7 @@ pub(crate) fn find_by_config(
             argument == config
                 || file_id_for_process(*process, argument).is_some_and(is_config_or_its_directory)
         });
-        uses_config && (include_containers || shares_pid_namespace(*process))
+        uses_config && (include_containers || process.shares_pid_namespace())
     };
     super::all_processes().filter(is_match).collect()
 }

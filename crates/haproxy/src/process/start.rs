@@ -141,7 +141,7 @@ pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)
 }
 
 /// Returns the process that wrote `pid_file`. If a full disk left the file empty, searches for a process that has the
-/// file's path on its command line.
+/// file's path on its command line. A process in a container may name another file by the same path.
 fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let names_pid_file = |process: &ProcessId| {
         let arguments = process.command_line();
@@ -152,7 +152,8 @@ fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let text = std::fs::read_to_string(pid_file).ok()?;
     match text.lines().next() {
         Some(line) => ProcessId::of(line.trim().parse().ok()?).filter(names_pid_file),
-        None => super::all_processes().find(names_pid_file),
+        None => super::all_processes()
+            .find(|process| names_pid_file(process) && process.shares_pid_namespace()),
     }
 }
 
@@ -183,4 +184,35 @@ fn with_port_owner(mut diagnostic: Diagnostic) -> Diagnostic {
         diagnostic.message = format!("{}; port {port} is taken by {owner}", diagnostic.message);
     }
     diagnostic
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn empty_pid_file_is_not_attributed_to_a_container() {
+        let pid_file = tempfile::NamedTempFile::new().unwrap();
+        // The shell passes the path as an argument, so that it is not on the command line of `unshare`.
+        let script = r#"exec sh -c 'echo started; read line' "$PID_FILE""#;
+        for (flags, is_found) in [(["--pid", "--fork"], false), (["--fork"; 2], true)] {
+            let mut child = std::process::Command::new("unshare")
+                .args(flags)
+                .args(["sh", "-c", script])
+                .env("PID_FILE", pid_file.path())
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            let mut output = BufReader::new(child.stdout.take().unwrap());
+            assert_ne!(output.read_line(&mut String::new()).unwrap(), 0);
+            let found = process_of_pid_file(pid_file.path());
+            // This closes the shell's input.
+            child.wait().unwrap();
+            assert_eq!(found.is_some(), is_found, "{flags:?}");
+        }
+    }
 }

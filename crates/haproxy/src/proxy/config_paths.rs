@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::Inspector;
 use crate::import::{BaseDirs, ReferencedFile, referenced_files};
 use crate::instances::{config_arguments, is_master};
-use crate::process::{ProcessId, shares_pid_namespace};
+use crate::process::ProcessId;
 
 impl Inspector {
     /// Returns the files that the configuration `text` refers to. Paths are resolved as this node's HAProxy would.
@@ -36,7 +36,7 @@ impl Inspector {
 /// worker may have changed directory. Returns `None` if there is no master, or if the master runs in a container.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
-    let master = masters.find(|process| shares_pid_namespace(**process));
+    let master = masters.find(|process| process.shares_pid_namespace());
     // Resolving the empty path yields the working directory.
     let directory = master.map(|master| master.absolute_path(Path::new("")));
     directory.filter(|directory| directory.is_dir())

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use hafleet_agent::Config;
-use hafleet_haproxy::ProcessMode;
 use hafleet_haproxy::instances::HaproxyInstance;
+use hafleet_haproxy::{ProcessMode, RenderedConfig};
 use hafleet_kit::file;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 use tokio::signal::unix::{SignalKind, signal};
@@ -292,13 +292,8 @@ async fn reload(
         }
         _ => {
             // Without a service manager, SIGUSR2 makes HAProxy's master process reload.
-            let pid = i32::try_from(haproxy.process.pid)
-                .ok()
-                .and_then(Pid::from_raw);
-            if let Some(pid) = pid {
-                kill_process(pid, Signal::USR2)
-                    .context("cannot signal HAProxy's master process")?;
-            }
+            let signalled = haproxy.process.signal(Signal::USR2);
+            signalled.context("cannot signal HAProxy's master process")?;
         }
     }
     let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
