@@ -54,6 +54,7 @@ mod first_health_check;
 mod forced_reverts;
 mod forged_gossip;
 mod git_ci;
+mod haproxy_versions;
 mod harness;
 mod host_faults;
 mod host_names;

@@ -150,6 +150,33 @@ pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     other
 }
 
+/// Returns the system's HAProxy and version 3.4, which need different configurations.
+///
+/// # Panics
+/// Panics if version 3.4 is missing.
+pub fn old_and_new_haproxy() -> [PathBuf; 2] {
+    let new = repository_root().join(".tools/haproxy/3.4/bin/haproxy");
+    assert!(
+        new.is_file(),
+        "{} is missing; run `make haproxy-versions VERSIONS=3.4`",
+        new.display()
+    );
+    ["/usr/sbin/haproxy".into(), new]
+}
+
+/// Replaces the binary `haproxy` in `directory` with `source` in one step, as a package upgrade does. Returns its path.
+///
+/// # Panics
+/// Panics if the directory is not writable.
+pub fn install_haproxy(source: &Path, directory: &Path) -> PathBuf {
+    let (temporary, binary) = (directory.join("haproxy.new"), directory.join("haproxy"));
+    std::fs::create_dir_all(directory)
+        .and_then(|()| std::os::unix::fs::symlink(source, &temporary))
+        .and_then(|()| std::fs::rename(&temporary, &binary))
+        .expect("the binary should be replaced");
+    binary
+}
+
 /// Returns whether the kernel supports nftables queues. A non-root agent needs them to delay SYNs during a reload.
 pub fn supports_nfqueue() -> bool {
     let rule = "add table inet t; add chain inet t c; add rule inet t c queue num 7 bypass";

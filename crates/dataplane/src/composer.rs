@@ -11,7 +11,7 @@ use hafleet_haproxy::certificates::InstalledCertificates;
 use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_haproxy::render::HaproxyPlatform;
 use hafleet_haproxy::runtime::AdminState;
-use hafleet_haproxy::{ApplyError, RenderedConfig};
+use hafleet_haproxy::{ApplyError, RenderedConfig, Version};
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Document, Revision, RevisionId, with_causes};
@@ -211,7 +211,7 @@ impl Composer {
                 return Ok(Arc::clone(&desired.rendered));
             }
             self.desired = None;
-            match self.render(&endpoints, None) {
+            match self.render(&self.renderer, &endpoints, None) {
                 Ok((rendered, certificates)) => {
                     let rendered = Arc::new(rendered);
                     self.desired = Some(ComposedConfig {
@@ -275,11 +275,31 @@ impl Composer {
         if desired.spec_id != *spec_id || desired.certificates.renders_same_as(applied) {
             return None;
         }
-        let (rendered, _) = self.render(&desired.endpoints, Some(applied)).ok()?;
+        let (rendered, _) = self
+            .render(&self.renderer, &desired.endpoints, Some(applied))
+            .ok()?;
         Some((
             spec_id.revision,
             rendered.with_certificates(&desired.certificates),
         ))
+    }
+
+    /// Renders [`Composer::desired`] for another `version` of HAProxy.
+    pub(crate) fn render_for(&self, version: Version) -> Result<RenderedConfig, String> {
+        let desired = self.desired.as_ref().ok_or("there is no spec")?;
+        if desired.rendered.haproxy_version == Some(version) {
+            return Ok(RenderedConfig::clone(&desired.rendered));
+        }
+        if self.last_inputs.map(|inputs| inputs.spec) != Some(desired.spec_id) {
+            return Err("the spec has changed".to_owned());
+        }
+        let renderer = Renderer {
+            inspector: self.renderer.inspector.targeting(version),
+            ..self.renderer.clone()
+        };
+        let certificates = Some(&desired.certificates);
+        let (rendered, _) = self.render(&renderer, &desired.endpoints, certificates)?;
+        Ok(rendered)
     }
 
     /// Records that HAProxy has the endpoints, overrides and address lists of [`Composer::desired`].
@@ -391,28 +411,23 @@ impl Composer {
     }
 
     fn render_without_endpoints(&self) -> Result<RenderedConfig, String> {
-        let (rendered, _) = self.render(&EndpointsRevision::default(), None)?;
+        let (rendered, _) = self.render(&self.renderer, &EndpointsRevision::default(), None)?;
         Ok(rendered)
     }
 
     /// Renders the spec with `certificates`, or else with the newest ones. Also returns the certificates that it used.
     fn render(
         &self,
+        renderer: &Renderer,
         endpoints: &EndpointsRevision,
         certificates: Option<&Arc<InstalledCertificates>>,
     ) -> Result<(RenderedConfig, Arc<InstalledCertificates>), String> {
         let loaded = self.spec.as_ref().ok_or("there is no spec")?;
-        let spec = self
-            .renderer
-            .with_endpoints(loaded, &endpoints.endpoints, &self.addresses);
-        let certificates = certificates.map_or_else(
-            || self.renderer.inspector.certificates_for(&spec),
-            Arc::clone,
-        );
+        let spec = renderer.with_endpoints(loaded, &endpoints.endpoints, &self.addresses);
+        let certificates =
+            certificates.map_or_else(|| renderer.inspector.certificates_for(&spec), Arc::clone);
         let overrides = &self.active_overrides.servers;
-        let rendered = self
-            .renderer
-            .compose(loaded, spec, overrides, Arc::clone(&certificates));
+        let rendered = renderer.compose(loaded, spec, overrides, Arc::clone(&certificates));
         Ok((
             rendered.map_err(|diagnostics| diagnostics.to_string())?,
             certificates,

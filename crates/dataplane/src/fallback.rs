@@ -119,7 +119,7 @@ impl Fallback {
         }
     }
 
-    /// Records that the desired spec could not be applied. `applied` is the revision that HAProxy runs.
+    /// Records that the desired spec could not be applied. `applied` is the revision that HAProxy ran last.
     pub(crate) fn record_failure(
         &mut self,
         inputs: AttemptInputs,

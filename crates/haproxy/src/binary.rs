@@ -49,9 +49,13 @@ pub enum BinaryError {
 pub struct Binary {
     pub path: PathBuf,
     pub version: Version,
+    /// The version with the distribution's suffix, such as `2.6.12-1+deb12u4`.
+    pub(crate) full_version: String,
     /// Whether the binary supports [`IDLE_CLOSE`], which is `option idle-close-on-response`.
     pub has_idle_close: bool,
     pub regex_engine: RegexEngine,
+    /// The state of the file before the probes.
+    fingerprint: Option<FileFingerprint>,
 }
 
 impl Binary {
@@ -61,20 +65,6 @@ impl Binary {
     /// # Errors
     /// Fails if the binary is missing, too old or not HAProxy.
     pub async fn find(configured: Option<&Path>) -> Result<Self, BinaryError> {
-        let (path, version) = Self::locate(configured).await?;
-        Ok(Self {
-            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS
-                || supports_option(&path, IDLE_CLOSE).await,
-            regex_engine: detect_regex_engine(&path).await,
-            path,
-            version,
-        })
-    }
-
-    /// Like [`Self::find`], but detects only the version, because each further probe takes about 10 ms.
-    pub(crate) async fn locate(
-        configured: Option<&Path>,
-    ) -> Result<(PathBuf, Version), BinaryError> {
         let candidates =
             configured.map_or_else(|| search_paths("haproxy"), |path| vec![path.to_owned()]);
         let existing = candidates.iter().find(|path| path.is_file());
@@ -84,15 +74,42 @@ impl Binary {
                 looked_for: names.collect::<Vec<_>>().join(", "),
             });
         };
-        let version = detect_version(path).await?;
+        let fingerprint = fingerprint(path);
+        let (version, full_version) = detect_version(path).await?;
         if version < Version::OLDEST {
             return Err(BinaryError::TooOld {
                 path: path.clone(),
                 version,
             });
         }
-        Ok((path.clone(), version))
+        Ok(Self {
+            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS
+                || supports_option(path, IDLE_CLOSE).await,
+            regex_engine: detect_regex_engine(path).await,
+            path: path.clone(),
+            version,
+            full_version,
+            fingerprint,
+        })
     }
+
+    /// Returns whether the file has changed since it was probed.
+    pub(crate) fn is_modified(&self) -> bool {
+        fingerprint(&self.path) != self.fingerprint
+    }
+
+    /// Returns the binary that has replaced this one, if any. Probes the version even if the file is unchanged, because
+    /// it may be a script that runs another file.
+    pub(crate) async fn replacement(&self) -> Result<Option<Self>, BinaryError> {
+        if !self.is_modified() && detect_version(&self.path).await?.1 == self.full_version {
+            return Ok(None);
+        }
+        Self::find(Some(&self.path)).await.map(Some)
+    }
+}
+
+fn fingerprint(path: &Path) -> Option<FileFingerprint> {
+    Some(FileFingerprint::from_metadata(&path.metadata().ok()?))
 }
 
 /// The oldest version that is known to support all options that hafleet renders. Only older binaries are probed for
@@ -138,36 +155,10 @@ pub(crate) fn search_paths(name: &str) -> Vec<PathBuf> {
     candidates
 }
 
-/// Caches the version and regex engine of the binary on disk, which may differ from those of the running process.
-#[derive(Debug, Default)]
-pub(crate) struct InstalledVersion {
-    cached: Option<(FileFingerprint, String)>,
-    /// The engine of the binary that [`Self::version`] last probed.
-    pub(crate) regex_engine: Option<RegexEngine>,
-}
-
-impl InstalledVersion {
-    /// Returns the full version of the binary at `path`, such as `2.6.12-1+deb12u4`, or `None` if the version cannot be
-    /// detected. Uses the cached version unless the file has changed.
-    pub(crate) async fn version(&mut self, path: &Path) -> Option<String> {
-        let fingerprint = FileFingerprint::from_metadata(&path.metadata().ok()?);
-        let is_outdated = self
-            .cached
-            .as_ref()
-            .is_none_or(|(cached_fingerprint, _)| *cached_fingerprint != fingerprint);
-        if is_outdated {
-            let output = probe_output(path, "-v").await.ok()?;
-            let version = extract_version(&output)?.to_owned();
-            self.regex_engine = Some(detect_regex_engine(path).await);
-            self.cached = Some((fingerprint, version));
-        }
-        self.cached.as_ref().map(|(_, version)| version.clone())
-    }
-}
-
-async fn detect_version(path: &Path) -> Result<Version, BinaryError> {
+/// Returns the version of the binary at `path`, both parsed and in full.
+async fn detect_version(path: &Path) -> Result<(Version, String), BinaryError> {
     let text = probe_output(path, "-v").await?;
-    let version = extract_version(&text).and_then(|word| word.parse().ok());
+    let version = extract_version(&text).and_then(|word| Some((word.parse().ok()?, word.into())));
     version.ok_or_else(|| BinaryError::NotHaproxy {
         path: path.to_owned(),
         answer: text.chars().take(100).collect(),

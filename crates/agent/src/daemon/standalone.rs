@@ -3,6 +3,9 @@
 //! At startup, the agent first ensures that HAProxy runs with its last configuration. This step needs no node
 //! certificate, store or peers. The agent then tries to join its fleet. While joining fails, the agent keeps HAProxy
 //! running, reports the error and retries.
+//!
+//! If another HAProxy version has been installed, the last configuration may not suit it. The start is then left to the
+//! data plane, which renders the stored spec again, unless the first attempt to join fails.
 
 use std::time::{Duration, Instant};
 
@@ -54,10 +57,11 @@ impl Standalone {
                 last_error: None,
             });
         }
-        let proxy = Proxy::open(haproxy_settings(config)).await?;
+        let mut proxy = Proxy::open(haproxy_settings(config)).await?;
         if proxy.has_lost_certificates() {
             restore_certificates(config, &proxy);
         }
+        let needs_new_rendering = proxy.needs_new_rendering().await;
         let mut standalone = Self {
             inspector: proxy.inspector(),
             proxy: Some(proxy),
@@ -68,7 +72,9 @@ impl Standalone {
             // readiness before waiting for HAProxy, to avoid a deadlock.
             notify::ready();
         }
-        standalone.ensure_haproxy_running().await;
+        if !needs_new_rendering {
+            standalone.ensure_haproxy_running().await;
+        }
         notify::ready_after(READY_TIMEOUT);
         Ok(standalone)
     }
@@ -100,7 +106,10 @@ impl Standalone {
                     StandaloneMarker::clear(config);
                     return Ok(Some(resources));
                 }
-                Err(error) if !error.is_retryable() => return Err(error),
+                Err(error) if !error.is_retryable() => {
+                    self.ensure_haproxy_running().await;
+                    return Err(error);
+                }
                 Err(error) => with_causes(&error),
             };
 

@@ -83,7 +83,8 @@ impl SecurityChecker {
     ) -> Vec<Problem> {
         let view = cluster.view().borrow().clone();
         let inspector = &renderer.inspector;
-        let binaries = [self.agent_binary.as_deref(), inspector.binary_path()];
+        let haproxy = inspector.binary().map(|binary| binary.path.clone());
+        let binaries = [self.agent_binary.as_deref(), haproxy.as_deref()];
         let binary_permissions = match geteuid().is_root() {
             true => self.check_binary_permissions(binaries),
             false => None,

@@ -9,6 +9,8 @@
 //! 3. **The running spec and selection of certificates**, with the newest endpoints and overrides, if that needs no reload.
 //! 4. **Runtime steps only:** the content of certificates, and the state of servers, maintenance and lists.
 //!
+//! If the last configuration is for another HAProxy version, attempts 1 and 2 come before the restart.
+//!
 //! If the endpoints cause 1 or 2 to fail, that attempt is repeated with the last applied endpoints, or with earlier ones.
 
 use std::collections::BTreeSet;
@@ -53,8 +55,10 @@ impl DataPlaneLoop {
         if let Some(running) = self.fallback.spec() {
             outcome = self.apply_running_spec(&running, round).await;
         }
-        if let Outcome::Failed(_) = outcome {
+        if outcome != Outcome::Done {
             self.restart_if_stopped().await;
+        }
+        if let Outcome::Failed(_) = outcome {
             // A restart omits resources that are missing, such as a file. Only a successful apply would add them again.
             let reason = "resources that were missing at startup are available again";
             let completion = self.proxy.restore_omitted();
@@ -95,8 +99,9 @@ impl DataPlaneLoop {
                 let running = self.proxy.applied_revision();
                 self.reporter.publish_endpoints(&self.composer);
                 self.reporter.publish_failure(revision, &error, running);
+                let last = self.proxy.last_revision();
                 self.fallback
-                    .record_failure(inputs, &error, running, &self.cluster);
+                    .record_failure(inputs, &error, last, &self.cluster);
                 Outcome::Failed(error)
             }
             // A rejection stands until a retry succeeds.
@@ -154,9 +159,11 @@ impl DataPlaneLoop {
             ),
             Err(error) => warn(&error, "cannot update certificates in the running HAProxy"),
         }
-        if let Some(desired) = self.composer.desired()
+        // The running process must accept the commands, whichever binary is installed.
+        let rendered = block_in_place(|| self.composer.render_for(self.proxy.running_version()));
+        if let (Some(desired), Ok(rendered)) = (self.composer.desired(), rendered)
             && let revision = desired.spec_id.revision
-            && let Err(error) = self.proxy.refresh_state(&desired.rendered, revision).await
+            && let Err(error) = self.proxy.refresh_state(&rendered, revision).await
         {
             warn(&error, "cannot update the running HAProxy");
         }
@@ -167,10 +174,14 @@ impl DataPlaneLoop {
         if !round.skips_drift_check {
             self.last_drift_check = Some(Instant::now());
         }
-        self.restart_if_stopped().await;
+        let replaces_restart = self.proxy.needs_new_rendering().await;
+        if !replaces_restart {
+            self.restart_if_stopped().await;
+        }
         // If an operator drained or disabled servers before the agent took over HAProxy, keep them in that state.
         self.proxy.sync_manual_states().await;
         let revision = spec.revision();
+        let mut is_reload_requested = false;
         loop {
             let rendered = self.compose(spec).await?;
             self.reporter.stopwatch.start("compare with what runs");
@@ -179,15 +190,19 @@ impl DataPlaneLoop {
                 false => self.proxy.plan(&rendered).await,
             };
             let mut plan = plan.map_err(|error| failed(&with_causes(&error)))?;
-            if self.inputs.is_reload_requested() {
+            is_reload_requested |= self.inputs.is_reload_requested();
+            if is_reload_requested {
                 plan = plan.into_reload("reload requested");
             }
-            self.wait(Step::Execute(self.planned_change(spec, plan.change, round)))?;
+            if !replaces_restart {
+                self.wait(Step::Execute(self.planned_change(spec, plan.change, round)))?;
+            }
 
             self.inputs.mark_reload_requests_handled();
             let started_at = Instant::now();
-            let reporter = &mut self.reporter;
-            let execution = reporter.record_execution(&mut self.proxy, plan, &rendered, revision);
+            let (reporter, proxy) = (&mut self.reporter, &mut self.proxy);
+            let execution =
+                reporter.record_execution(proxy, plan, &rendered, revision, &self.composer);
             let result = execution.await;
             // Even a failed reload delays the next one.
             if was_reload(&result) {
@@ -206,7 +221,10 @@ impl DataPlaneLoop {
                 }
                 Err(error) => {
                     let reason = with_causes(&error);
-                    if !self.composer.reject_endpoints(&error, &reason).await {
+                    // A binary that was replaced during the attempt may have rejected what was rendered for another.
+                    if !self.proxy.detect_new_binary().await
+                        && !self.composer.reject_endpoints(&error, &reason).await
+                    {
                         return Err(failed(&reason));
                     }
                 }

@@ -3,7 +3,7 @@
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
 use hafleet_haproxy::{ApplyError, ApplyOutcome, Plan, Proxy, RenderedConfig, RestoreOutcome};
-use hafleet_kit::Stopwatch;
+use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, EndpointsState};
 use hafleet_model::{Digest, Header, Revision, with_causes};
 use hafleet_state::{EndpointsRevision, Outcome, Traces};
@@ -74,13 +74,15 @@ impl Reporter {
         plan: Plan,
         rendered: &RenderedConfig,
         revision: Revision,
+        composer: &Composer,
     ) -> Result<ApplyOutcome, ApplyError> {
         let (started_at, at_ms) = (Instant::now(), jiff::Timestamp::now().as_millisecond());
         let (planned_change, reason) = (plan.change, plan.reason.clone());
         // Discard the step timings that `proxy` recorded before this plan.
         proxy.take_steps();
         let mut steps = self.stopwatch.take();
-        let result = proxy.execute(plan, rendered, revision).await;
+        let render = |version| block_in_place(|| composer.render_for(version));
+        let result = proxy.execute_with(plan, rendered, revision, render).await;
         steps.extend(proxy.take_steps());
 
         let applied = result

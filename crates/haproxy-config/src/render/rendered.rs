@@ -26,7 +26,7 @@ use super::{
 };
 use crate::certificates::{InstalledCertificate, InstalledCertificates};
 use crate::text::{normalize_whitespace, plain_words};
-use crate::version::IDLE_CLOSE;
+use crate::version::{IDLE_CLOSE, Version};
 
 /// The `global` keywords of master-worker mode (Configuration Manual, section 3.1).
 const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads"];
@@ -69,6 +69,8 @@ pub struct RenderedConfig {
     certificate_lists: Vec<CertificateList>,
     block_counting_frontends: Vec<String>,
     pub(super) captures_traffic: bool,
+    /// The HAProxy version for which an agent has rendered the configuration.
+    pub haproxy_version: Option<Version>,
 }
 
 impl RenderedConfig {
@@ -526,6 +528,7 @@ impl RenderedConfig {
             certificate_lists,
             block_counting_frontends,
             captures_traffic: true,
+            haproxy_version: None,
             body: Arc::new(built.text),
         }
     }

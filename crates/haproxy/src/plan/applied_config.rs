@@ -15,6 +15,7 @@ use hafleet_model::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::{ServerRef, files};
+use crate::binary::Version;
 use crate::external_files::ExternalFiles;
 use crate::render::{
     RawServer, ReloadSignature, RenderedBackend, RenderedConfig, RenderedServer, TextBackends,
@@ -91,6 +92,9 @@ pub struct AppliedConfig {
     /// The files that the process has loaded and that hafleet does not manage. Empty if an older agent wrote the state.
     #[serde(default, skip_serializing_if = "ExternalFiles::is_empty")]
     pub(crate) files: ExternalFiles,
+    /// See [`RenderedConfig::haproxy_version`]. The applied state stores it beside this summary.
+    #[serde(skip)]
+    pub(crate) haproxy_version: Option<Version>,
 }
 
 impl AppliedConfig {
@@ -123,6 +127,7 @@ impl AppliedConfig {
             raw_backends: rendered.text_backends().clone(),
             leaving_raw_servers: BTreeSet::new(),
             files: ExternalFiles::default(),
+            haproxy_version: rendered.haproxy_version,
         }
     }
 

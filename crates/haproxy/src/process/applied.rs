@@ -31,7 +31,7 @@ pub(crate) struct AppliedState {
     pub(crate) process_number: u64,
     pub(crate) socket: PathBuf,
     pub(crate) process: ProcessId,
-    /// The version of the HAProxy that was started.
+    /// The HAProxy version for which the configuration was rendered.
     pub(crate) haproxy: Version,
     /// The listeners that could be parsed from the configuration.
     pub(crate) listeners: Vec<Listener>,
@@ -75,7 +75,8 @@ pub(crate) fn read_applied(files: &Files) -> Result<AppliedStateFile, FileError>
         return Ok(AppliedStateFile::Missing);
     };
     Ok(match serde_json::from_str::<AppliedState>(&text) {
-        Ok(state) if state.version == AppliedState::VERSION => {
+        Ok(mut state) if state.version == AppliedState::VERSION => {
+            Arc::make_mut(&mut state.config).haproxy_version = Some(state.haproxy);
             AppliedStateFile::Applied(Box::new(state))
         }
         Ok(state) => {

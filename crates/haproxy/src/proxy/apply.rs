@@ -24,6 +24,7 @@ use super::adopt::ActiveProcess;
 use super::changed_files::ChangedFiles;
 use super::pending_removals::PendingRemovals;
 use super::{ApplyError, PlanError, Proxy, adopt, runtime_state};
+use crate::binary::Version;
 use crate::files::UnsyncedFiles;
 use crate::plan::{self, AppliedConfig, Plan};
 use crate::process::{AppliedState, ProcessId, find_managed, reap_daemons, write_applied};
@@ -170,32 +171,51 @@ impl Proxy {
         self.execute(plan, rendered, revision).await
     }
 
-    /// Executes `plan`, which must be a fresh plan for `rendered`. The plan starts HAProxy if it was not running.
+    /// Like [`Self::execute_with`], for a caller that cannot render again.
+    ///
+    /// # Errors
+    /// Also fails if the plan would start a version of HAProxy that `rendered` does not suit.
+    pub async fn execute(
+        &mut self,
+        plan: Plan,
+        rendered: &RenderedConfig,
+        revision: Revision,
+    ) -> Result<ApplyOutcome, ApplyError> {
+        let render = |_| Err("the binary has changed since the last rendering".to_owned());
+        self.execute_with(plan, rendered, revision, render).await
+    }
+
+    /// Executes `plan`, which must be a fresh plan for `rendered`. The plan starts HAProxy if it was not running. If a
+    /// new process has a version that `rendered` does not suit, it runs the result of `render` for that version.
     ///
     /// This method is not cancel-safe. If it is cancelled, the next apply cleans up.
     ///
     /// # Errors
     /// After any error, HAProxy still runs its previous configuration and has lost no connections. The file on disk
     /// also has the previous configuration.
-    pub async fn execute(
+    pub async fn execute_with(
         &mut self,
         mut plan: Plan,
         rendered: &RenderedConfig,
         revision: Revision,
+        render: impl FnOnce(Version) -> Result<RenderedConfig, String>,
     ) -> Result<ApplyOutcome, ApplyError> {
         let started_at = Instant::now();
         self.record_drift(&plan);
         if self.last_apply.is_complete() {
             self.last_apply = LastApply::Unfinished;
         }
-        let mut handover = None;
         if plan.change == ApplyMethod::Nothing || plan.change == ApplyMethod::Runtime {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
         }
         // This is not an `else`, because `apply_at_runtime` returns a reload plan if the runtime change fails.
+        let (mut handover, mut for_start) = (None, None);
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
+            for_start = self.render_for_start(rendered, render).await?;
+            let rendered = for_start.as_ref().unwrap_or(rendered);
             handover = self.start_new_process(rendered, revision).await?;
         }
+        let rendered = for_start.as_ref().unwrap_or(rendered);
         self.was_applied = true;
         let process = self.process();
         *self.inspector.shared.last_applied.lock() =
@@ -228,15 +248,8 @@ impl Proxy {
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.start("read the servers' state");
         let hosts = self.resolve_hosts(rendered.body()).await;
-        // These two calls are independent and mostly wait for I/O, so run them concurrently.
-        let (carried_state, binary_check) = tokio::join!(
-            self.save_server_state(rendered, &hosts),
-            self.check_binary()
-        );
-        let replace_result = match binary_check {
-            Ok(()) => self.replace(rendered, revision, hosts).await,
-            Err(error) => Err(error),
-        };
+        let carried_state = self.save_server_state(rendered, &hosts).await;
+        let replace_result = self.replace(rendered, revision, hosts).await;
         // Clear the state file even after a failure, so that a later start loads no stale state.
         self.clear_server_state();
         let handover = replace_result?;
@@ -372,12 +385,12 @@ impl Proxy {
         let state = AppliedState {
             version: AppliedState::VERSION,
             revision,
+            haproxy: applied.haproxy_version.unwrap_or(self.versions.running),
             config: applied,
             file_digest: Digest::of(text.as_bytes()),
             process_number: current.process_number,
             socket: current.socket.clone(),
             process: current.process,
-            haproxy: self.binary().version,
             listeners: current.listeners.to_vec(),
             sockets: Some(current.sockets.to_vec()),
             omissions: current.omitted.clone(),

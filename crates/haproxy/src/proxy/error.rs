@@ -5,7 +5,7 @@ use std::time::Duration;
 use hafleet_model::spec::Diagnostics;
 
 use super::verify::VerifyError;
-use crate::binary::BinaryError;
+use crate::binary::{BinaryError, Version};
 use crate::check::{CheckError, ToolError};
 use crate::files::FileError;
 use crate::handover::HandoverError;
@@ -54,6 +54,11 @@ pub enum ApplyError {
     /// The HAProxy binary has changed since the agent started and is no longer usable.
     #[error(transparent)]
     Binary(#[from] BinaryError),
+    /// The binary was replaced after the configuration had been rendered. A retry must render it again.
+    #[error("the HAProxy binary has just changed")]
+    BinaryChanged,
+    #[error("cannot render the configuration for the installed HAProxy {version}: {reason}")]
+    Render { version: Version, reason: String },
     /// HAProxy runs under a service manager, which failed to start or reload it.
     #[error(transparent)]
     Service(#[from] ServiceError),
@@ -82,6 +87,8 @@ impl ApplyError {
             | Self::Start(_)
             | Self::Verify(_)
             | Self::Binary(_)
+            | Self::BinaryChanged
+            | Self::Render { .. }
             | Self::Service(_) => false,
         }
     }

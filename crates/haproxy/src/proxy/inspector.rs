@@ -28,6 +28,7 @@ use super::manual_states::ManualStates;
 use super::old_stats::OldStats;
 use super::resilience::HealthOverrides;
 use super::runtime_apply::is_known_valid;
+use super::versions::Installation;
 use super::{OpenError, PlanError, Settings, runtime_state};
 use crate::binary::{Binary, Version};
 use crate::certificates::{Certificates, InstalledCertificates};
@@ -37,8 +38,8 @@ use crate::files::Files;
 use crate::plan::{AppliedConfig, Plan, RuntimeState};
 use crate::process::ProcessId;
 use crate::render::{
-    AddressFamilies, HaproxyPlatform, Prelude, RegexEngine, RenderError, RenderedConfig,
-    RenderedSpecFile, UnquotablePathError, quote_word,
+    AddressFamilies, HaproxyPlatform, Prelude, RenderError, RenderedConfig, RenderedSpecFile,
+    UnquotablePathError, quote_word,
 };
 use crate::runtime::RuntimeError;
 use crate::sandbox::Sandbox;
@@ -57,6 +58,8 @@ pub struct Inspector {
     pub(super) shared: Arc<Shared>,
     /// The active process, which is the HAProxy process that accepts new connections.
     current: watch::Receiver<Option<ActiveProcess>>,
+    /// The version to render for, if [`Inspector::targeting`] has set one.
+    target: Option<Version>,
 }
 
 /// A successful validation of the configuration with `digest`.
@@ -71,9 +74,9 @@ struct Validation {
 pub(super) struct Shared {
     settings: Settings,
     /// `None` on a node without HAProxy.
-    binary: Option<Binary>,
+    pub(super) installation: Mutex<Option<Installation>>,
     files: Files,
-    platform: Mutex<HaproxyPlatform>,
+    families: AddressFamilies,
     certificates: Certificates,
     privilege_drop: PrivilegeDrop,
     manual_states: ManualStates,
@@ -113,30 +116,25 @@ struct CachedRender {
 /// servers alters.
 #[derive(Debug)]
 struct CachedPrelude {
-    inputs: (Prelude, Arc<String>),
+    inputs: (Prelude, Arc<String>, Option<Version>),
     adapted: Prelude,
 }
 
 impl Inspector {
     pub(super) fn new(
         settings: Settings,
-        binary: Option<Binary>,
+        installation: Option<Installation>,
         files: Files,
         certificates: Certificates,
         manual_states: ManualStates,
         current: watch::Receiver<Option<ActiveProcess>>,
     ) -> Self {
-        let version = binary.as_ref().map(|binary| binary.version);
-        let mut platform = HaproxyPlatform::new(detect_address_families(), version);
-        if let Some(binary) = &binary {
-            platform.regex_engine = binary.regex_engine;
-        }
         let shared = Shared {
             privilege_drop: PrivilegeDrop::detect(&settings.process, &files),
             settings,
-            binary,
+            installation: Mutex::new(installation),
             files,
-            platform: Mutex::new(platform),
+            families: detect_address_families(),
             certificates,
             manual_states,
             old_stats: OldStats::default(),
@@ -156,6 +154,7 @@ impl Inspector {
         Self {
             shared: Arc::new(shared),
             current,
+            target: None,
         }
     }
 
@@ -192,23 +191,42 @@ impl Inspector {
 
     /// Returns the properties of this machine that affect rendering. They change when HAProxy is upgraded.
     pub fn platform(&self) -> HaproxyPlatform {
-        *self.shared.platform.lock()
+        self.platform_for(self.target_version())
     }
 
-    pub(super) fn set_target(&self, version: Version, regex_engine: RegexEngine) {
-        let mut platform = self.shared.platform.lock();
-        *platform = HaproxyPlatform {
-            regex_engine,
-            ..HaproxyPlatform::new(platform.families, Some(version))
-        };
+    fn platform_for(&self, version: Option<Version>) -> HaproxyPlatform {
+        let regex_engine = self.binary().map(|binary| binary.regex_engine);
+        HaproxyPlatform {
+            regex_engine: regex_engine.unwrap_or_default(),
+            ..HaproxyPlatform::new(self.shared.families, version)
+        }
     }
 
-    pub(super) fn binary(&self) -> Option<&Binary> {
-        self.shared.binary.as_ref()
+    /// Returns a handle that renders for HAProxy `version`.
+    #[must_use]
+    pub fn targeting(&self, version: Version) -> Self {
+        Self {
+            target: Some(version),
+            ..self.clone()
+        }
     }
 
-    pub fn binary_path(&self) -> Option<&Path> {
-        self.binary().map(|binary| binary.path.as_path())
+    fn target_version(&self) -> Option<Version> {
+        let between_starts = || Some(self.installation()?.versions.between_starts());
+        self.target.or_else(between_starts)
+    }
+
+    fn next_version(&self) -> Option<Version> {
+        Some(self.installation()?.versions.next())
+    }
+
+    fn installation(&self) -> Option<Installation> {
+        self.shared.installation.lock().clone()
+    }
+
+    /// Returns the installed binary, or `None` on a node without HAProxy.
+    pub fn binary(&self) -> Option<Arc<Binary>> {
+        Some(self.installation()?.binary)
     }
 
     pub fn node(&self) -> &NodeContext {
@@ -233,7 +251,9 @@ impl Inspector {
         spec: Spec,
         certificates: Arc<InstalledCertificates>,
     ) -> Result<RenderedConfig, RenderError> {
-        let mut rendered = self.render_cached(spec, certificates)?;
+        let version = self.target_version();
+        let mut rendered = self.render_cached(spec, certificates, version)?;
+        rendered.haproxy_version = version;
         // Make these adjustments outside the cache, because the manual states can change while the spec stays the same.
         if !self.settings().process.is_service() {
             rendered.disable_master_worker();
@@ -255,11 +275,12 @@ impl Inspector {
         &self,
         mut spec: Spec,
         installed: Arc<InstalledCertificates>,
+        version: Option<Version>,
     ) -> Result<RenderedConfig, RenderError> {
-        if let Some(binary) = &self.shared.binary {
-            drop_unsupported_settings(&mut spec, binary.version);
+        if let Some(version) = version {
+            drop_unsupported_settings(&mut spec, version);
         }
-        let platform = self.platform();
+        let platform = self.platform_for(version);
         let last = self.shared.last_render.lock().clone();
         if let Some(last) = &last
             && last.platform == platform
@@ -334,7 +355,8 @@ impl Inspector {
     ) -> Result<Vec<Diagnostic>, CheckError> {
         let start_context = self.service_start_context(rendered);
         let (socket, certificates) = self.validation_paths();
-        let checker = self.checker(&socket, &certificates)?;
+        let binary = self.binary().ok_or(ToolError::NoHaproxy)?;
+        let checker = self.checker(&binary, &socket, &certificates);
         let mut warnings = checker
             .check_with(rendered, permission, &start_context)
             .await?;
@@ -363,7 +385,8 @@ impl Inspector {
         tests: &[RouteTest],
     ) -> Result<Vec<RequestTraces>, CheckError> {
         let (socket, certificates) = self.validation_paths();
-        let checker = self.checker(&socket, &certificates)?;
+        let binary = self.binary().ok_or(ToolError::NoHaproxy)?;
+        let checker = self.checker(&binary, &socket, &certificates);
         let start_context = self.service_start_context(input.rendered);
         checker
             .trace_routes_with(input, tests, &start_context)
@@ -382,19 +405,20 @@ impl Inspector {
 
     fn checker<'a>(
         &'a self,
+        binary: &'a Binary,
         socket: &'a Path,
         certificates: &'a [PathBuf],
-    ) -> Result<Checker<'a>, ToolError> {
+    ) -> Checker<'a> {
         let settings = &self.shared.settings;
-        Ok(Checker {
-            binary: self.shared.binary.as_ref().ok_or(ToolError::NoHaproxy)?,
+        Checker {
+            binary,
             sandbox: &settings.sandbox,
             socket,
             dir: self.shared.files.dir(),
             certificates,
             hidden: &settings.hidden,
             timeout: settings.start_timeout,
-        })
+        }
     }
 
     /// Returns the directories and environment with which a service manager, such as systemd, starts HAProxy.
@@ -476,7 +500,8 @@ impl Inspector {
             &files.maps_dir(rendered),
             &files.server_state_path(),
         )?;
-        let inputs = (prelude, Arc::clone(rendered.body_without_servers()));
+        let body = Arc::clone(rendered.body_without_servers());
+        let inputs = (prelude, body, self.next_version());
         let mut last = self.shared.last_prelude.lock();
         let adapted = match last.take().filter(|last| last.inputs == inputs) {
             Some(last) => last.adapted,
@@ -502,8 +527,8 @@ impl Inspector {
             .privilege_drop
             .peer_owner(&self.settings().process, body);
         let prelude = prelude.with_peer_owner(owner);
-        match self.binary() {
-            Some(binary) => prelude.for_body(body, binary.version),
+        match self.next_version() {
+            Some(version) => prelude.for_body(body, version),
             None => prelude,
         }
     }
@@ -578,7 +603,7 @@ impl Inspector {
         let Some(current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(plan::plan(None, rendered));
         };
-        let Some(binary) = &self.shared.binary else {
+        let Some(version) = self.next_version() else {
             return Ok(plan::plan(None, rendered));
         };
         // The agent may have started HAProxy with parts of its configuration omitted, such as a bind whose port was in
@@ -609,7 +634,7 @@ impl Inspector {
                 Err(error) => return Err(error.into()),
             }
         } else {
-            RuntimeState::unqueried(binary.version, current.applied)
+            RuntimeState::unqueried(version, current.applied)
         };
         let plan = plan::plan(Some(&running), rendered);
         if plan.change >= ApplyMethod::Reload {

@@ -49,8 +49,10 @@ mod settings;
 mod traffic;
 mod unresolved_servers;
 mod verify;
+mod versions;
 mod watchdog;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_kit::Stopwatch;
@@ -61,7 +63,7 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::binary::{Binary, InstalledVersion, Version};
+use crate::binary::{Binary, Version};
 use crate::certificates::Certificates;
 use crate::check::CheckError;
 use crate::files::{self, FileError};
@@ -99,6 +101,7 @@ use pending_removals::PendingRemovals;
 use pending_servers::PendingServers;
 use restore::RestartBackoff;
 use unresolved_servers::UnresolvedServers;
+use versions::{Installation, Versions};
 use watchdog::Watchdog;
 
 /// How long to wait for a previous agent to release the directory lock.
@@ -131,7 +134,9 @@ struct HostScan {
 #[derive(Debug)]
 pub struct Proxy {
     inspector: Inspector,
-    binary: Binary,
+    /// The binary on disk, which a package upgrade can replace while HAProxy runs.
+    binary: Arc<Binary>,
+    versions: Versions,
     current: watch::Sender<Option<ActiveProcess>>,
     old: OldProcesses,
     /// The number of the most recently started process. The names of its runtime socket and PID file contain it.
@@ -160,8 +165,6 @@ pub struct Proxy {
     /// When [`Self::observe`] first found that another program had replaced the active process.
     replaced_at: Option<Instant>,
     watchdog: Watchdog,
-    /// The cached version of the binary on disk, which a package upgrade can change while HAProxy runs.
-    installed_version: InstalledVersion,
     host_scan: Option<HostScan>,
     libraries: LibraryCheck,
     /// Times the steps of the current apply. Do not rename the steps, because their names are metric labels.
@@ -179,7 +182,7 @@ impl Proxy {
     /// Fails if there is no usable HAProxy binary or the directory cannot be used.
     pub async fn open(settings: Settings) -> Result<Self, OpenError> {
         settings.validate()?;
-        let binary = Binary::find(settings.binary.as_deref()).await?;
+        let binary = Arc::new(Binary::find(settings.binary.as_deref()).await?);
         if binary.version == VERSION_WITH_EARLY_DETACH {
             let version = binary.version;
             tracing::warn!(%version, "this HAProxy version reports success before it has started, so failed starts are \
@@ -204,11 +207,21 @@ impl Proxy {
             }
         };
         let certificates = open_certificates(&settings, &files)?;
+        let applied = adopted.current.as_ref();
+        let running = applied.and_then(|current| current.applied.as_ref()?.haproxy_version);
+        let versions = Versions {
+            installed: binary.version,
+            running: running.unwrap_or(binary.version),
+            starts_installed: true,
+        };
         let (current, current_rx) = watch::channel(adopted.current);
         let manual_states = ManualStates::new(adopted.manual_states);
         let inspector = Inspector::new(
             settings,
-            Some(binary.clone()),
+            Some(Installation {
+                binary: Arc::clone(&binary),
+                versions,
+            }),
             files,
             certificates,
             manual_states,
@@ -218,6 +231,7 @@ impl Proxy {
             watchdog: Watchdog::spawn(inspector.clone()),
             inspector,
             binary,
+            versions,
             current,
             old: adopted.old,
             process_number: adopted.process_number,
@@ -234,7 +248,6 @@ impl Proxy {
             completions: RestartBackoff::default(),
             exits: ExitHistory::default(),
             replaced_at: None,
-            installed_version: InstalledVersion::default(),
             stopwatch: Stopwatch::default(),
             host_scan: None,
             libraries: LibraryCheck::default(),
@@ -309,6 +322,7 @@ impl Proxy {
         self.refresh_service_process().await;
         self.advance_slow_starts().await;
         self.admit_pending_servers().await;
+        self.detect_new_binary().await;
         let handover = self.scan_host().await;
         let current = self.current.borrow().clone();
         // Start with the report for an HAProxy that is not running.
@@ -340,7 +354,7 @@ impl Proxy {
                     .replaced_file(current.process, info.uptime, binary)
                     .await;
                 self.poll_unresolved_servers(&current);
-                self.report_versions(&mut report, info.version).await;
+                self.report_versions(&mut report, info.version);
             }
             Ok(None) => report.health = DataPlaneHealth::Up,
             // The new process is serving clients, and the next apply restores hafleet's configuration.
@@ -364,29 +378,6 @@ impl Proxy {
             }
         }
         report
-    }
-
-    /// Adds the running and the installed HAProxy version to `report`, and makes the renderer target the older of them.
-    async fn report_versions(&mut self, report: &mut DataPlane, running_version: String) {
-        if self
-            .host_scan
-            .as_ref()
-            .is_some_and(|scan| scan.runs_own_binary)
-        {
-            let installed = self.installed_version.version(&self.binary.path).await;
-            report.installed_version = installed.filter(|installed| *installed != running_version);
-        }
-        report.version = Some(running_version);
-        // A configuration must be valid both for the running process and for the binary that the next reload starts.
-        let versions = [&report.version, &report.installed_version]
-            .into_iter()
-            .flatten();
-        let oldest = versions.filter_map(|version| version.parse().ok()).min();
-        if let Some(version) = oldest {
-            let installed = self.installed_version.regex_engine;
-            let regex_engine = installed.unwrap_or(self.binary.regex_engine);
-            self.inspector.set_target(version, regex_engine);
-        }
     }
 
     /// Reaps the active process if it has exited, and records the exit for the detection of crash loops.

@@ -42,7 +42,7 @@ impl Proxy {
             maps: maps.map_err(PlanError::from)?,
             servers: socket.servers_state().await.map_err(PlanError::from)?,
             slow_starts: current.slow_starts.clone(),
-            ..RuntimeState::unqueried(self.binary().version, None)
+            ..RuntimeState::unqueried(self.versions.running, None)
         };
         let steps = plan::refresh_steps(&running, applied, rendered);
         let sent = self.send_steps(&current, rendered, &steps).await;

@@ -22,7 +22,6 @@ use super::availability::add_binds;
 use super::host_addresses::HostAddresses;
 use super::prepare::{PreparedHandover, reuse_port_obstacle};
 use super::{ApplyError, Blocker, Proxy, VerifyError, verify};
-use crate::binary::Binary;
 use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, HandoverError, Strategy};
 use crate::host_names::with_hints;
 use crate::partial::UnavailableBinds;
@@ -134,6 +133,9 @@ impl Proxy {
         blocker.save().await?;
         // The old process's blocklist counters disappear with it. Read them now, which adds them to the agent's totals.
         blocker.counts().await;
+        if self.binary.is_modified() {
+            return Err(ApplyError::BinaryChanged);
+        }
         let handover = self.inspector.begin_handover();
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
@@ -145,19 +147,9 @@ impl Proxy {
         self.remove_stale_files();
         if replaced.is_ok() {
             self.record_hosts(&next.hosts);
+            self.record_started_version();
         }
         replaced
-    }
-
-    /// Checks that the binary is still usable. A package upgrade can replace or remove it while the agent is running.
-    pub(super) async fn check_binary(&self) -> Result<(), ApplyError> {
-        let original = self.binary();
-        let (_, installed) = Binary::locate(Some(&original.path)).await?;
-        if installed != original.version {
-            let (from, to) = (original.version, installed);
-            tracing::info!(%from, %to, "the HAProxy binary has changed; the new process uses the new version");
-        }
-        Ok(())
     }
 
     /// Spawns the new process without a service manager such as systemd.

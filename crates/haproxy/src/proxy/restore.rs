@@ -156,7 +156,9 @@ impl Proxy {
         let has_resolved_host = self.newly_resolved_host().is_some();
         let is_partial =
             running.is_some_and(|running| !running.omitted.is_empty() || has_resolved_host);
-        if !is_partial || !self.completions.is_ready(started_at) {
+        // The last configuration must not be reloaded into a version that it does not suit.
+        let changes_version = self.versions.is_outdated(self.versions.running);
+        if !is_partial || changes_version || !self.completions.is_ready(started_at) {
             return Ok(None);
         }
         adopt::recover_config_file(self.inspector.files())?;
@@ -174,12 +176,23 @@ impl Proxy {
 
     /// Returns whether a fleet certificate of the last configuration is missing, for example because it was on a tmpfs.
     pub fn has_lost_certificates(&self) -> bool {
-        let last = self.read_last_config().ok().flatten();
-        let recorded = last.and_then(|last| last.recorded);
-        recorded.is_some_and(|recorded| {
+        self.last_applied_state().is_some_and(|recorded| {
             let mut files = recorded.config.certificates.keys();
             files.any(|path| !Path::new(path).exists())
         })
+    }
+
+    /// Like [`Self::applied_revision`], but also if HAProxy has stopped since.
+    pub fn last_revision(&self) -> Option<Revision> {
+        let recorded = || Some(self.last_applied_state()?.revision);
+        self.applied_revision().or_else(recorded)
+    }
+
+    pub(super) fn last_applied_state(&self) -> Option<Box<AppliedState>> {
+        match read_applied(self.inspector.files()) {
+            Ok(AppliedStateFile::Applied(state)) => Some(state),
+            _ => None,
+        }
     }
 
     fn read_last_config(&self) -> Result<Option<LastConfig>, FileError> {
@@ -518,6 +531,7 @@ impl Proxy {
             omitted: started.omitted,
         };
         self.was_applied = true;
+        self.record_started_version();
         self.process_number = self.process_number.max(last.process_number);
         self.current.send_replace(Some(current.clone()));
         self.reapply_admin_states(&current).await;
