@@ -57,6 +57,8 @@ pub enum Feature {
     UserAgentBlocks,
     /// A client offers an upgrade to h2c, which the servers would accept.
     H2cOffers,
+    /// The nodes keep switching between the system's HAProxy and 3.4. The pipeline reloads them.
+    VersionChanges,
 }
 
 /// The probability with which a seed enables each feature. An event also enables the features that it needs.
@@ -161,6 +163,9 @@ impl Plan {
                 plan.features.extend(draw_features(rng, &LATE_FEATURES));
                 if !gets_pair && rng.random_bool(TRAFFIC_FAULT_PROBABILITY) {
                     plan.add_traffic_fault(rng);
+                }
+                if rng.random_bool(0.75) && plan.allows_version_changes() {
+                    plan.features.insert(Feature::VersionChanges);
                 }
                 return plan;
             }
@@ -308,6 +313,15 @@ impl Plan {
             || misses_mount
             || cannot_skew
             || switch_fails)
+    }
+
+    /// Returns whether the nodes reload regularly, and can always render and write a configuration for another HAProxy.
+    fn allows_version_changes(&self) -> bool {
+        let hinders = |fault: NodeFault| {
+            fault.needs_small_disk()
+                || matches!(fault, NodeFault::MissingFile | NodeFault::CorruptStore(_))
+        };
+        self.has(Feature::Pipeline) && !self.skews_clock() && !self.node_faults().any(hinders)
     }
 
     /// Returns `false` if `action` breaks something that this episode never uses.

@@ -16,11 +16,13 @@ use super::sources::Service;
 use super::specs::{DENY_LIST, deny_list};
 use super::world::World;
 use crate::deadline::sleep;
+use crate::host::{install_haproxy, old_and_new_haproxy};
 use crate::knot::Knot;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const VIP_INTERVAL: Duration = Duration::from_millis(200);
 const PIPELINE_INTERVAL: Duration = Duration::from_secs(6);
+const VERSION_INTERVAL: Duration = Duration::from_secs(11);
 const FEED_INTERVAL: Duration = Duration::from_secs(8);
 
 /// The number of servers that autoscaling replaces at a time. It stays within `max_shrink`.
@@ -95,6 +97,9 @@ pub(super) fn operate<T>(world: &World, work: impl FnOnce() -> T) -> T {
     }
     if world.plan.has(Feature::Pipeline) {
         routines.push(Box::new(|stop| run_pipeline(world, stop)));
+    }
+    if world.plan.has(Feature::VersionChanges) {
+        routines.push(Box::new(|stop| change_versions(world, stop)));
     }
     if world.plan.has(Feature::Feeds) {
         routines.push(Box::new(|stop| update_feed(world, stop)));
@@ -216,6 +221,19 @@ fn run_pipeline(world: &World, stop: &Stop) {
             Some(revision) => format!("the pipeline has applied {revision}"),
             None => "the pipeline could not apply".to_owned(),
         });
+    }
+}
+
+fn change_versions(world: &World, stop: &Stop) {
+    let (fleet, binaries) = (world.fleet(), old_and_new_haproxy());
+    let mut is_new = world.plan.has(Feature::NewestHaproxy);
+    while stop.pause(VERSION_INTERVAL) {
+        is_new = !is_new;
+        let source = &binaries[usize::from(is_new)];
+        for number in fleet.node_numbers() {
+            install_haproxy(source, &fleet.node(number).settings().home.join("bin"));
+        }
+        world.log.note(format!("installed {}", source.display()));
     }
 }
 

@@ -1,7 +1,6 @@
 //! Starts the fleet of an episode, and everything around it.
 
 use std::fs;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
@@ -23,12 +22,10 @@ use crate::aws::MockAws;
 use crate::certificate::TestCertificate;
 use crate::fault_runner::FaultRunner;
 use crate::fleet::{FLEET_TIMEOUT, Fleet};
-use crate::host::repository_root;
+use crate::host::{install_haproxy, old_and_new_haproxy};
 use crate::knot::{Knot, TSIG_SECRET};
 use crate::namespace::NamespaceRuntime;
 use crate::{clock, disk, wait_for};
-
-const NEWEST_HAPROXY: &str = ".tools/haproxy/3.4/bin/haproxy";
 
 pub(super) struct World {
     /// Declared first, so that the clients stop before the fleet does.
@@ -231,10 +228,10 @@ fn start_nodes(plan: &Plan, fleet: &mut Fleet, sources: &Sources, certificate: &
         if plan.skews_clock() {
             clock::enable(settings);
         }
-        if plan.has(Feature::NewestHaproxy) {
-            settings
-                .haproxy_lines
-                .push(format!("binary = {:?}", newest_haproxy()));
+        if plan.has(Feature::NewestHaproxy) || plan.has(Feature::VersionChanges) {
+            let source = &old_and_new_haproxy()[usize::from(plan.has(Feature::NewestHaproxy))];
+            let binary = install_haproxy(source, &settings.home.join("bin"));
+            settings.haproxy_lines.push(format!("binary = {binary:?}"));
         }
         if plan.sources.contains(&Source::Kubernetes) {
             settings
@@ -255,13 +252,4 @@ fn start_nodes(plan: &Plan, fleet: &mut Fleet, sources: &Sources, certificate: &
             .into_iter()
             .for_each(|number| drop(fleet.start_vrrp(number)));
     }
-}
-
-fn newest_haproxy() -> PathBuf {
-    let path = repository_root().join(NEWEST_HAPROXY);
-    assert!(
-        path.is_file(),
-        "{NEWEST_HAPROXY} is missing; run `make haproxy-versions VERSIONS=3.4`"
-    );
-    path
 }
