@@ -172,6 +172,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let undone = machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
+    assert!(!undone.text.contains("maxconn"), "{}", undone.text);
     undone.expect_output(&[
         "will be restored from the backup",
         "with its original configuration",

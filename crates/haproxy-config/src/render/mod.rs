@@ -52,6 +52,7 @@ mod server;
 mod server_keys;
 mod spec_files;
 mod split;
+mod stats_sockets;
 mod sticky_counters;
 mod template;
 mod text_servers;

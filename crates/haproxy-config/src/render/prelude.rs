@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::local_peer::{OWNER_VAR, PEER_SOCKET, SOCKET_VAR};
-use crate::text::{quote_word, split};
+use crate::text::{keyword, plain_words, quote_word, sections, split};
 use crate::version::Version;
 
 /// The settings that hafleet needs in each HAProxy process, above all a Runtime API socket.
@@ -28,6 +28,8 @@ pub struct Prelude {
     keeps_http_client_verification: bool,
     /// Whether the body loads Lua scripts from the spec's `files`.
     loads_spec_lua: bool,
+    /// The keyword and value that bound the size of HAProxy's tables. See [`Prelude::with_descriptor_cap`].
+    descriptor_cap: Option<(&'static str, u64)>,
 }
 
 /// The environment variable that holds the maps directory. The prelude sets it.
@@ -48,7 +50,7 @@ pub struct UnquotablePathError(PathBuf);
 
 impl Prelude {
     /// The number of lines before the body.
-    pub const LINES: usize = 16;
+    pub const LINES: usize = 17;
 
     /// Creates a prelude from the paths of the Runtime API `socket`, the `maps` directory and the server `state` file.
     ///
@@ -73,6 +75,7 @@ impl Prelude {
             peer_owner: None,
             keeps_http_client_verification: true,
             loads_spec_lua: false,
+            descriptor_cap: None,
         })
     }
 
@@ -89,6 +92,33 @@ impl Prelude {
             keeps_http_client_verification: version < HTTP_CLIENT_VERIFY_SINCE
                 || may_use_http_client(body),
             loads_spec_lua: loads_spec_lua(body),
+            ..self
+        }
+    }
+
+    /// Caps the number of file descriptors, unless `body` chooses a size itself. `hard_limit` is HAProxy's limit of
+    /// open files, if it is known.
+    ///
+    /// HAProxy allocates about 65 bytes for each descriptor that it may open. An "unlimited" limit, which is usual in
+    /// containers, allows a billion.
+    #[must_use]
+    pub fn with_descriptor_cap(
+        self,
+        body: &str,
+        version: Version,
+        hard_limit: Option<u64>,
+    ) -> Self {
+        let descriptor_cap = if chooses_size(body) {
+            None
+        } else if version >= FD_HARD_LIMIT_SINCE {
+            Some(("fd-hard-limit", MAX_DESCRIPTORS))
+        } else {
+            // HAProxy does not start if the limit is too low for its `maxconn`.
+            let is_huge = hard_limit.is_some_and(|limit| limit >= 2 * MAX_DESCRIPTORS);
+            is_huge.then_some(("maxconn", MAX_DESCRIPTORS / 2))
+        };
+        Self {
+            descriptor_cap,
             ..self
         }
     }
@@ -181,8 +211,31 @@ impl fmt::Display for Prelude {
             )?,
             false => writeln!(f, "    # Lua modules: hafleet adds no search path.")?,
         }
+        match self.descriptor_cap {
+            Some((keyword, value)) => writeln!(f, "    {keyword} {value}")?,
+            None => writeln!(f, "    # File descriptors: hafleet sets no limit.")?,
+        }
         writeln!(f)
     }
+}
+
+/// The default cap on file descriptors. It equals `LimitNOFILE=` of the shipped unit, and the default of HAProxy 3.1.
+const MAX_DESCRIPTORS: u64 = 1_048_576;
+const FD_HARD_LIMIT_SINCE: Version = Version::new(2, 6, 0);
+
+/// Returns whether `body` sizes the process, or may allow a proxy more connections than [`MAX_DESCRIPTORS`] would.
+fn chooses_size(body: &str) -> bool {
+    sections(body).iter().any(|section| {
+        section.lines.iter().any(|(_, line)| match keyword(line) {
+            "fd-hard-limit" | "ulimit-n" => true,
+            "maxconn" if section.kind() == "global" => true,
+            "maxconn" => {
+                let limit = plain_words(line).get(1).and_then(|word| word.parse().ok());
+                limit.is_none_or(|limit: u64| limit > MAX_DESCRIPTORS / 3)
+            }
+            _ => false,
+        })
+    })
 }
 
 /// The first version that supports `httpclient.ssl.verify`.
@@ -234,6 +287,39 @@ mod tests {
         let socket = Prelude::value(prelude, "stats socket");
         assert_eq!(socket.as_deref(), Some(Path::new("/run/ha fleet/1.sock")));
         assert!(Prelude::split_file("global\n\n").is_none());
+    }
+
+    #[test]
+    fn descriptors_are_capped_unless_the_body_chooses_a_size() {
+        let cap = |body: &str, version: &str, hard_limit| {
+            let prelude = prelude_for("/run/1.sock").unwrap();
+            let prelude = prelude.with_descriptor_cap(body, version.parse().unwrap(), hard_limit);
+            assert_eq!(prelude.to_string().lines().count(), Prelude::LINES);
+            prelude.descriptor_cap
+        };
+        let (small, unlimited) = ("defaults\n maxconn 2000\n", Some(1 << 30));
+        let default = Some(("fd-hard-limit", 1_048_576));
+        assert_eq!(cap(small, "2.6.0", None), default);
+        assert_eq!(cap(small, "2.4.9", unlimited), Some(("maxconn", 524_288)));
+        assert_eq!(cap(small, "2.4.9", Some(1_048_576)), None);
+        assert_eq!(cap(small, "2.4.9", None), None);
+        for body in [
+            "global\n maxconn 100\n",
+            "global\n ulimit-n 4000000\n",
+            "global\n fd-hard-limit 4000000\n",
+            "frontend web\n maxconn 1000000\n",
+            "frontend web\n maxconn \"${LIMIT}\"\n",
+        ] {
+            for version in ["2.4.9", "3.4.7"] {
+                assert_eq!(cap(body, version, unlimited), None, "{body}");
+            }
+        }
+    }
+
+    #[test]
+    fn shipped_unit_allows_no_more_descriptors_than_the_cap() {
+        let unit = include_str!("../../../../deploy/systemd/hafleet.service");
+        assert!(unit.contains(&format!("\nLimitNOFILE={MAX_DESCRIPTORS}\n")));
     }
 
     #[test]

@@ -686,7 +686,8 @@ global
         let lines = file
             .lines()
             .filter(|line| !line.contains("setenv HAFLEET_PEER"));
-        Vec::from_iter(lines.map(crate::text::split))
+        let lines = lines.map(crate::text::split);
+        Vec::from_iter(lines.filter(|words| !words.is_empty()))
     };
     assert_eq!(directives(&current), directives(&released));
 }

@@ -22,7 +22,8 @@ use super::server::RenderedServer;
 use super::spec_files::{FileRegistry, RenderedSpecFile};
 use super::text_servers::TextBackends;
 use super::{
-    acme, admin, digest, global_defaults, listener, local_peer, raw_servers, text_servers,
+    acme, admin, digest, global_defaults, listener, local_peer, raw_servers, stats_sockets,
+    text_servers,
 };
 use crate::certificates::{InstalledCertificate, InstalledCertificates};
 use crate::text::{normalize_whitespace, plain_words};
@@ -357,6 +358,16 @@ impl RenderedConfig {
     pub fn disable_idle_close(&mut self) {
         let is_match = |words: &[&str]| words.join(" ").trim_start_matches("no ") == IDLE_CLOSE;
         self.comment_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
+    }
+
+    /// Limits the body's `stats socket`s, so that their clients cannot use up the agent's Runtime API connections.
+    pub fn limit_stats_sockets(&mut self) {
+        if self.body_without_servers.contains("stats")
+            && let Some(body) = stats_sockets::with_limits(&self.body)
+        {
+            self.body = Arc::new(body);
+            self.digest = digest(&self.body, &self.maps, &self.spec_files);
+        }
     }
 
     /// Prepends `prefix` to each line that satisfies `is_match`. Unlike deletion, this preserves line numbers.

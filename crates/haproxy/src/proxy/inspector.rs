@@ -17,6 +17,7 @@ use hafleet_model::secrets::Confidential;
 use hafleet_model::spec::{Diagnostic, Diagnostics, RouteTest, SpecPermission};
 use hafleet_model::{Digest, Spec};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, watch};
 
 use super::adopt::ActiveProcess;
@@ -261,6 +262,7 @@ impl Inspector {
         if self.binary().is_some_and(|binary| !binary.has_idle_close) {
             rendered.disable_idle_close();
         }
+        rendered.limit_stats_sockets();
         self.shared.manual_states.apply_to(&mut rendered);
         Ok(rendered)
     }
@@ -527,10 +529,15 @@ impl Inspector {
             .privilege_drop
             .peer_owner(&self.settings().process, body);
         let prelude = prelude.with_peer_owner(owner);
-        match self.next_version() {
-            Some(version) => prelude.for_body(body, version),
-            None => prelude,
-        }
+        let Some(version) = self.next_version() else {
+            return prelude;
+        };
+        // An HAProxy that the agent starts inherits its limit.
+        let inherited = (!self.settings().process.is_service())
+            .then(|| getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX));
+        prelude
+            .for_body(body, version)
+            .with_descriptor_cap(body, version, inherited)
     }
 
     /// Returns the user of the active process, or `None` if HAProxy is not running.

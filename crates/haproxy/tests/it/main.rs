@@ -45,6 +45,7 @@ mod lua_servers;
 mod maintenance;
 mod new_servers;
 mod policies;
+mod process_limits;
 mod protecting_rules;
 mod quiet_connections;
 mod real_world;

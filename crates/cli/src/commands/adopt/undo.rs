@@ -242,7 +242,11 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     // because `adopt --merge` rewrites the paths to refer to the fleet's copies of the files.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
-    let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
+    // The limits of the stats sockets are not the user's changes.
+    let mut limited = RenderedConfig::from_text(adopted, "");
+    limited.limit_stats_sockets();
+    let adopted_lines = adopted.lines().chain(limited.body().lines());
+    let adopted_lines: BTreeSet<_> = adopted_lines.map(normalize).collect();
     let added = inserted.filter(|change| !adopted_lines.contains(&normalize(change.value())));
     let lines = added.map(|change| collapse_whitespace(change.value()));
     lines.filter(|line| !line.is_empty()).collect()
