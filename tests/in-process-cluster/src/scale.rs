@@ -6,7 +6,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use hafleet_cluster::Timing;
+use hafleet_cluster::{Timing, View};
 use hafleet_model::endpoints::{Endpoint, Endpoints, SourceId};
 use hafleet_model::{Digest, DocumentKind, Term};
 use tokio::time::{Instant, sleep};
@@ -60,7 +60,9 @@ pub fn measure(size: usize, report: impl FnMut(Figure)) {
                 leader,
                 report,
             };
-            run.record_time("startup convergence", started_at.elapsed(), None);
+            let startup = started_at.elapsed();
+            run.record_time("startup convergence", startup, None);
+            run.list_voters(startup).await;
             sleep(SETTLE_TIME).await;
             run.idle().await;
             run.large_write().await;
@@ -120,6 +122,29 @@ impl<R: FnMut(Figure)> Run<R> {
             verdicts += dead.sum::<usize>();
         }
         verdicts
+    }
+
+    /// Writes the first spec, after which the leader lists the voters. That may at most double the `startup` time.
+    async fn list_voters(&mut self, startup: Duration) {
+        let started_at = Instant::now();
+        let written = self
+            .fleet
+            .write(self.leader, DocumentKind::Spec, "spec")
+            .await;
+        written.expect("the write failed");
+        wait_until("all nodes vote", TIMEOUT, || {
+            let is_complete = |view: &View| {
+                let voters = &view.voting.roll.voters;
+                !voters.is_inferred() && voters.next.is_none() && view.known_count() == self.size
+            };
+            self.fleet
+                .nodes()
+                .all(|node| is_complete(&node.view()))
+                .then_some(())
+        })
+        .await;
+        let limit = Some(startup.as_secs_f64());
+        self.record_time("voters listed on all nodes", started_at.elapsed(), limit);
     }
 
     async fn idle(&mut self) {

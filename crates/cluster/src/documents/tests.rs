@@ -134,6 +134,39 @@ fn history_length_is_bounded() {
 }
 
 #[test]
+fn revisions_that_predate_the_peers_history_are_conflicts_only_if_they_cannot_be_its_ancestors() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [absent, peer] = directories.each_ref().map(|directory| open(directory, 3));
+    for documents in [&absent, &peer] {
+        append(documents, 1, "committed");
+    }
+    let forced = append(&absent, 2, "forced");
+    for number in 0..4 {
+        append(&peer, 1, &format!("missed {number}"));
+    }
+    let head = append(&peer, 3, "head");
+    let ancestry = peer.ancestry(KIND, head.revision_id());
+    let outcome = absent.adopt(head, &ancestry, FINAL_ANCESTRY).unwrap();
+    assert_eq!(outcome, AdoptOutcome::Adopted { lost: 1 });
+    assert!(absent.is_conflict(KIND, forced.revision_id()));
+    assert_eq!(bodies(&absent), ["head"]);
+}
+
+#[test]
+fn empty_member_takes_no_revision_from_a_node_without_the_fleet_id() {
+    let directory = tempfile::tempdir().unwrap();
+    let documents = open(&directory, HISTORY_LIMIT);
+    documents
+        .set_fleet_id(Some(FleetId::generate(3, 0)))
+        .unwrap();
+    let result = documents.adopt(child_of(None, 9, "a stranger's"), &[], FINAL_ANCESTRY);
+    assert!(
+        matches!(result, Err(AdoptError::Unidentified(_))),
+        "{result:?}"
+    );
+}
+
+#[test]
 fn losing_fork_is_kept_with_its_bodies() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);

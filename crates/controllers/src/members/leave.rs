@@ -136,7 +136,7 @@ async fn request_removal<A: Admin>(
     let response = response.into_inner();
     if !response.committed && !leave.force_without_majority {
         return Err(Failure::TimedOut(format!(
-            "no quorum: only {} stored the removal of {}, which remains a member; try again",
+            "no quorum: only {} stored the removal of {}, which may still take effect; try again",
             response.stored_by.join(", "),
             fleet.node
         )));

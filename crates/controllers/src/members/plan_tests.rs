@@ -1,8 +1,11 @@
 //! Tests which nodes the leader readmits and removes.
+use std::sync::Arc;
+
 use hafleet_cluster::LeadershipStatus;
 use hafleet_cluster::machines::blank_report;
 use hafleet_model::Term;
 use hafleet_model::overrides::Provenance;
+use hafleet_model::voters::{Electorate, StoreId};
 
 use super::*;
 
@@ -147,7 +150,7 @@ fn dead_node_is_removed_after_retention_period_or_instance_termination() {
 #[test]
 fn terminated_tie_breaker_is_removed_once_a_replacement_has_joined() {
     let mut replacement = live_member("c");
-    std::sync::Arc::make_mut(&mut replacement.report).is_new = true;
+    Arc::make_mut(&mut replacement.report).is_new = true;
     let view = view_of(vec![dead_member("a"), live_member("b"), replacement]);
     assert!(view.lacks_established_quorum());
     assert_eq!(removal_restoring_quorum(&view, &BTreeSet::new()), None);
@@ -163,10 +166,35 @@ fn terminated_tie_breaker_is_removed_once_a_replacement_has_joined() {
 }
 
 #[test]
+fn terminated_voters_are_removed_without_a_quorum_only_if_that_restores_it() {
+    // Auto Scaling has replaced half of four voters, or all of two.
+    for (voters, terminated, is_removed) in [
+        ("abcd", "ab", true),
+        ("abcd", "", false),
+        ("ab", "ab", true),
+        ("ab", "a", false),
+    ] {
+        let ids = |names: &'static str| names.chars().map(|name| id(&name.to_string()));
+        let mut members = vec![dead_member("a"), dead_member("b")];
+        members.extend(["c", "d", "e", "f"].map(live_member));
+        for member in &mut members {
+            Arc::make_mut(&mut member.report).store_id = Some(StoreId(1));
+        }
+        let mut view = view_of(members);
+        let roll = Arc::make_mut(&mut view.voting.roll);
+        Arc::make_mut(&mut roll.voters).current =
+            Electorate::Listed(ids(voters).map(|id| (id, StoreId(1))).collect());
+        assert!(view.lacks_established_quorum());
+        let removal = removal_restoring_quorum(&view, &ids(terminated).collect());
+        assert_eq!(removal.is_some(), is_removed, "{voters}, {terminated}");
+    }
+}
+
+#[test]
 fn dead_instances_lists_only_dead_nodes_on_ec2() {
     // A node is on EC2 if it reports an instance, or if its node ID is an instance ID.
     let mut with_instance = dead_member("lb1");
-    std::sync::Arc::make_mut(&mut with_instance.report).instance =
+    Arc::make_mut(&mut with_instance.report).instance =
         Some("eu-west-1/i-0123456789abcdef0".parse().unwrap());
     let members = vec![
         with_instance,

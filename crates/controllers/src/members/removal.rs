@@ -53,7 +53,7 @@ pub(crate) async fn begin<'f>(
         });
     }
     if view.has_quorum() && !fleet.overrides.ensure_committed(author).await {
-        return Err(Failure::Busy(
+        return Err(Failure::TimedOut(
             "a quorum has not yet confirmed the previous change; nothing was written, try again"
                 .to_owned(),
         ));

@@ -297,3 +297,24 @@ async fn write_waits_if_the_quorum_needs_a_starting_node() {
     });
     assert!(written.unwrap().committed);
 }
+
+#[tokio::test]
+async fn node_makes_no_promise_on_behalf_of_its_lost_store() {
+    let server = TestNode::new().await;
+    server
+        .wait_for_view(|view| view.leadership.is_leader())
+        .await;
+    let view = server.cluster.view().borrow().clone();
+    let own = view.local_member().unwrap().report.store_id.unwrap().0;
+    let mut peer = server.peer().await;
+    for (store_id, expected) in [(own - 1, Some(tonic::Code::Unavailable)), (own, None)] {
+        let request = proto::HeadsRequest {
+            store_id: Some(store_id),
+            ..heads_request(2_000)
+        };
+        assert_eq!(
+            peer.heads(request).await.err().map(|status| status.code()),
+            expected
+        );
+    }
+}
