@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use hafleet_cluster::View;
 use hafleet_cluster::machines::write::Mandate;
 use hafleet_cluster::machines::{Facts, VoterStep};
+use hafleet_cluster::{View, VoterChange};
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId};
+use hafleet_model::{Digest, NodeId, RevisionId};
 
 use crate::publication::NAME;
 
@@ -86,8 +86,8 @@ pub enum Flaw {
     StoreIdReused,
     /// The voters change in one write, without a quorum of both lists or a transfer of the documents.
     VotersChangedAtOnce,
-    /// A leader writes a document without first fetching newer voters.
-    NewestVotersNotRead,
+    /// A leader without a quorum drops the voters that it cannot reach.
+    SilentVotersDropped,
 }
 
 /// The data that a faulty disk loses after reporting it as durable.
@@ -111,7 +111,7 @@ impl Flaw {
             Self::VotersInferred
                 | Self::StoreIdReused
                 | Self::VotersChangedAtOnce
-                | Self::NewestVotersNotRead
+                | Self::SilentVotersDropped
         )
     }
 
@@ -123,6 +123,8 @@ impl Flaw {
             Self::ClaimsIgnored => &["I2"],
             Self::PeersNotPolled => &["I20"],
             Self::NothingRepaired => &["I3"],
+            // A node rejects a newer revision without ancestry, and so stays behind.
+            Self::AncestryNotFetched => &["I3", "I4"],
             Self::DnsBatchUnconditional => &["I9"],
             Self::LeaseNotAwaited | Self::TermNotConfirmed | Self::ElasticIpMovedWithoutQuorum => {
                 &["I21"]
@@ -144,10 +146,9 @@ impl Flaw {
             | Self::VotersInferred
             | Self::StoreIdReused
             | Self::VotersChangedAtOnce
-            | Self::NewestVotersNotRead
+            | Self::SilentVotersDropped
             | Self::NewestRevisionsNotRead
             | Self::ConflictDropped
-            | Self::AncestryNotFetched
             | Self::HistoryGapsNotFetched => &["I4"],
         }
     }
@@ -199,18 +200,8 @@ impl FlawInjector {
         }
     }
 
-    /// Returns the heads that a leader receives from a peer before it writes `kind`.
-    pub(crate) fn heads(
-        self,
-        mut heads: Vec<(DocumentKind, RevisionId)>,
-        kind: DocumentKind,
-    ) -> Vec<(DocumentKind, RevisionId)> {
-        heads.retain(|(other, _)| *other == kind || !self.injects(Flaw::NewestVotersNotRead));
-        heads
-    }
-
     /// Returns the step that the leader takes to change the voters. Flaws of the inferred quorum need a fleet without a list.
-    pub(crate) fn voter_step(self, step: VoterStep) -> VoterStep {
+    pub(crate) fn voter_step(self, step: VoterStep, view: &View) -> VoterStep {
         match (self.0, step) {
             (
                 Some(Flaw::VotersInferred | Flaw::MajorityOfLive | Flaw::AdmissionNotAnnounced),
@@ -219,6 +210,19 @@ impl FlawInjector {
             (Some(Flaw::VotersChangedAtOnce), VoterStep::Write(mut change)) => {
                 change.to.current = change.to.next.take().unwrap_or(change.to.current);
                 VoterStep::Write(change)
+            }
+            (Some(Flaw::SilentVotersDropped), VoterStep::Wait) if !view.has_quorum() => {
+                let from = Arc::clone(&view.voting.roll.voters);
+                let is_live = |id: &NodeId| view.live().any(|member| member.report.id == *id);
+                let to = from.forced(|seats| seats.retain(|id, _| is_live(id)));
+                match to.current == from.current {
+                    true => VoterStep::Wait,
+                    false => VoterStep::Write(VoterChange {
+                        from,
+                        to,
+                        force: true,
+                    }),
+                }
             }
             (_, step) => step,
         }

@@ -46,7 +46,7 @@ impl Plan {
     pub fn with_membership_changes(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x707e);
         let faults_end_at = FOUNDING_PERIOD + FAULT_PERIOD;
-        self.nodes = self.nodes.min(4) + rng.index(2);
+        self.nodes = (self.nodes + rng.index(3)).min(5);
         self.founders = if rng.chance(60) {
             3
         } else {
@@ -86,8 +86,12 @@ impl Plan {
             let at = rng.between(FOUNDING_PERIOD, faults_end_at);
             self.actions.push((at, write(rng.index(self.nodes), kind)));
         }
+        let mut at = FOUNDING_PERIOD;
         for node in self.founders..self.nodes {
-            let at = rng.between(FOUNDING_PERIOD, faults_end_at - 15_000);
+            // Half of the nodes join together with the previous one.
+            if rng.chance(50) {
+                at = rng.between(FOUNDING_PERIOD, faults_end_at - 15_000);
+            }
             self.actions.push((at, Action::Start { node }));
             self.maybe_interrupt(&mut rng, at);
         }
@@ -147,7 +151,14 @@ impl Plan {
     }
 
     fn maybe_interrupt(&mut self, rng: &mut Rng, at: Millis) {
-        let side = u16::try_from(rng.next_u64() % (1 << self.nodes)).unwrap_or_default();
+        let all = (1 << self.nodes) - 1;
+        let joiners = all >> self.founders << self.founders;
+        let side = if rng.chance(40) {
+            joiners
+        } else {
+            rng.between(0, all)
+        };
+        let side = u16::try_from(side).unwrap_or_default();
         let skipped = rng.between(0, 2);
         if rng.chance(60) {
             let action = MembershipAction::InterruptChange { skipped, side };

@@ -585,4 +585,4 @@ impl DiskHealth {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

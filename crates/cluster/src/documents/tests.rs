@@ -33,7 +33,7 @@ fn child_of(parent: Option<RevisionId>, term: u64, body: &str) -> Document {
     child_of_kind(KIND, parent, term, body)
 }
 
-pub(super) fn child_of_kind(
+pub(crate) fn child_of_kind(
     kind: DocumentKind,
     parent: Option<RevisionId>,
     term: u64,

@@ -83,6 +83,37 @@ fn begin_write_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
 }
 
 #[test]
+fn leader_fetches_newer_voters_before_it_writes_another_document() {
+    let directory = tempfile::tempdir().unwrap();
+    let documents = open_documents(&directory, "state.redb");
+    let write = begin_write(&fleet_view(&["a", "b"], Term(2)));
+    let (peer, kind) = (NodeId::new("b").unwrap(), DocumentKind::Overrides);
+    let body = r#"{"version":1,"voters":{"version":1,"current":{"listed":{"b":1}}}}"#;
+    let overrides = crate::documents::tests::child_of_kind(kind, None, 1, body);
+    let step = write.on_heads(
+        &documents,
+        &[(peer, Ok(vec![(kind, overrides.revision_id())]))],
+    );
+    assert!(
+        matches!(
+            step,
+            WriteStep::Fetch {
+                kind: DocumentKind::Overrides,
+                ..
+            }
+        ),
+        "{step:?}"
+    );
+
+    documents.adopt(overrides, &[], true).unwrap();
+    let appended = write.append(&documents, ENTROPY, still_leads);
+    assert!(
+        matches!(appended, Err(WriteError::Superseded)),
+        "{appended:?}"
+    );
+}
+
+#[test]
 fn leader_cannot_write_after_promising_a_later_term() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open_documents(&directory, "state.redb");

@@ -23,7 +23,11 @@ impl NodeProcess {
             return;
         }
         let view = with_stored_voters(&self.view, &self.documents);
-        match self.config.injector.voter_step(self.voter_task.next(&view)) {
+        match self
+            .config
+            .injector
+            .voter_step(self.voter_task.next(&view), &view)
+        {
             VoterStep::Wait => return self.readmit(),
             VoterStep::Read(mandate) => self.read_documents(mandate),
             VoterStep::Write(change) => {

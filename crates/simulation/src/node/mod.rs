@@ -518,7 +518,7 @@ impl NodeProcess {
 
     fn on_heads_reply(&mut self, kind_index: usize, peer: NodeId, reply: Reply) {
         let heads = reply.and_then(|response| match response {
-            Response::Heads(heads) => Ok(self.config.injector.heads(heads, KINDS[kind_index])),
+            Response::Heads(heads) => Ok(heads),
             _ => Err(unexpected_response()),
         });
         if let Some(active) = &mut self.writes[kind_index] {
