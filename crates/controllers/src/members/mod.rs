@@ -6,4 +6,3 @@ pub mod departure;
 mod instances;
 pub mod leave;
 mod plan;
-pub(crate) mod removal;

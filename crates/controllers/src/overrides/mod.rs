@@ -4,5 +4,6 @@
 mod change;
 pub mod expiry;
 pub mod maintenance;
+mod removal;
 pub mod rpc;
 mod targets;

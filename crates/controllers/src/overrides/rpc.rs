@@ -19,9 +19,9 @@ use hafleet_model::{DocumentKind, NodeId, Overrides};
 use hafleet_state::{Author, Fleet, OverridesUpdate, Substitutes, WriteResult, now_ms};
 use tonic::{Request, Response};
 
+use super::removal;
 use super::targets::{KnownNode, KnownServers, OverrideTargets};
 use super::{change, maintenance};
-use crate::members::removal;
 
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);

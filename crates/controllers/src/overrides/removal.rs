@@ -16,7 +16,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for earlier removals, and checks that a quorum remains without `node`. Hold the guard while recording the removal.
-pub(crate) async fn begin<'f>(
+pub(super) async fn begin<'f>(
     fleet: &'f Fleet,
     node: &NodeId,
     author: &str,
@@ -62,7 +62,7 @@ pub(crate) async fn begin<'f>(
 }
 
 /// Waits until the members task has taken the vote of the removed `node`.
-pub(crate) async fn finish(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
+pub(super) async fn finish(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut views = fleet.cluster.view();
     let has_no_seat = views.wait_for(|view| !view.voting.roll.voters.names(node));
     match timeout(HANDOVER_TIMEOUT, has_no_seat).await {
