@@ -21,6 +21,7 @@ mod conditions;
 pub mod discovery;
 pub mod dns;
 pub mod fitness;
+pub mod half_open;
 mod instance;
 pub mod members;
 pub mod overrides;

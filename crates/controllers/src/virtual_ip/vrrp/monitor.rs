@@ -3,10 +3,9 @@
 //! A probe can fail because of the prober's own network, so the results are only reported and never move a VIP.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use hafleet_cluster::View;
@@ -14,14 +13,12 @@ use hafleet_haproxy::{Inspector, is_in_use};
 use hafleet_model::NodeId;
 use hafleet_model::report::{DataPlaneHealth, VipFault};
 use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule};
-use rustix::net::sockopt;
-use tokio::net::TcpSocket;
 
 use super::files::{VrrpFiles, read_address_map};
+use crate::half_open;
 use crate::virtual_ip::status::holders_of;
 
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_500);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of consecutive failed probes at which a fault is reported. A failover or a lost packet can make one or
 /// two probes fail even though the VIP works.
 const MIN_FAILURES: u32 = 3;
@@ -161,29 +158,12 @@ async fn probe(vip: IpAddr, ports: &[u16]) -> Option<VipFault> {
 }
 
 async fn probe_port(vip: IpAddr, port: u16) -> Option<VipFault> {
-    let Ok(result) = tokio::time::timeout(PROBE_TIMEOUT, half_open((vip, port).into())).await
-    else {
-        return Some(VipFault::NoResponse { port });
-    };
-    match result.map_err(|error| error.kind()) {
-        Err(io::ErrorKind::ConnectionRefused) => Some(VipFault::Refused { port }),
-        Err(io::ErrorKind::HostUnreachable) => Some(VipFault::NoResponse { port }),
-        // The port responded, or the error is local, such as a missing route to a VIP in another subnet.
+    match half_open::probe((vip, port).into()).await.err()?.kind() {
+        ErrorKind::ConnectionRefused => Some(VipFault::Refused { port }),
+        ErrorKind::HostUnreachable | ErrorKind::TimedOut => Some(VipFault::NoResponse { port }),
+        // The error is local, such as a missing route to a VIP in another subnet.
         _ => None,
     }
-}
-
-/// Starts a TCP handshake with `address`, and resets it instead of sending the final ACK. HAProxy therefore never
-/// accepts the connection, so the probe is not logged, counted or forwarded to a server.
-async fn half_open(address: SocketAddr) -> io::Result<()> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Disabling quick ACKs delays the final ACK. A linger time of zero makes the kernel send a reset on close.
-    sockopt::set_tcp_quickack(&socket, false)?;
-    sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
-    socket.connect(address).await.map(drop)
 }
 
 #[cfg(test)]
