@@ -121,8 +121,8 @@ pub(super) fn convert_defaults<'t>(
             }
             ["maxconn", number] => try_set_maxconn(number, &mut fields),
             ["timeout", name, duration] => try_set_timeout(name, duration, &mut timeouts),
-            // hafleet always sets this option.
-            ["option", "idle-close-on-response"] => true,
+            // hafleet always sets these options.
+            ["option", "idle-close-on-response" | "socket-stats"] => true,
             ["option", name] => DEFAULT_OPTIONS.contains(name),
             // A converted server gets a copy of the line's options. The line stays only if raw text may need it.
             ["default-server", ..] => !context.has_raw_dependents,

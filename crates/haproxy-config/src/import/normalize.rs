@@ -24,7 +24,8 @@ use crate::render::{
 use crate::text::{Inheritance, Section};
 
 /// The leading words of generated lines. Blocklist and capture lines are generated too, but are detected separately.
-const GENERATED_LINES: [&[&str]; 3] = [
+const GENERATED_LINES: [&[&str]; 4] = [
+    &["option", "socket-stats"],
     &["option", "idle-close-on-response"],
     &["no", "option", "idle-close-on-response"],
     &["load-server-state-from-file"],

@@ -92,6 +92,8 @@ pub(super) fn write_defaults(lines: &mut Lines, global: &Global, defaults: &Defa
         .end();
     lines.line("defaults", "option redispatch").end();
     lines.line("defaults", "option dontlognull").end();
+    // The agent needs counters per port, to tell whether clients still reach a port that its peers cannot.
+    lines.line("defaults", "option socket-stats").end();
     if needs_default_logging(global, defaults) {
         lines.line("defaults", "log global").end();
         lines.line("defaults", "option httplog").end();

@@ -89,6 +89,7 @@ defaults
     load-server-state-from-file global
     option redispatch
     option dontlognull
+    option socket-stats
     log global
     option httplog
     timeout connect 1s
