@@ -59,6 +59,7 @@ const ENDPOINTS: &str = "endpoints";
 const DATA_PLANE: &str = "data_plane";
 const DEGRADED_BACKENDS: &str = "backends";
 const SERVER_REACH: &str = "reach";
+const CLIENT_PORTS: &str = "client_ports";
 const CERTIFICATE_WARNINGS: &str = "served";
 const TRAFFIC_FAILURES: &str = "answers";
 const BACKEND_PERFORMANCE: &str = "paces";
@@ -182,6 +183,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         data_plane: DataPlane::default(),
         degraded_backends: DegradedBackends::default(),
         server_reach: ServerReach::default(),
+        client_ports: None,
         certificate_warnings: CertificateWarnings::default(),
         traffic_failures: None,
         backend_performance: Vec::new(),
@@ -326,6 +328,10 @@ fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, 
     if let Some(ports) = &report.ports {
         values.insert(PORTS.to_owned(), json(ports));
     }
+    if let Some(ports) = &report.client_ports {
+        let text = json_to_fit(ports, |ports| ports.probes.pop_last().is_some());
+        values.insert(CLIENT_PORTS.to_owned(), text);
+    }
     if let Some(traffic_failures) = &report.traffic_failures {
         let text = json_to_fit(traffic_failures, shorten_traffic_failures);
         values.insert(TRAFFIC_FAILURES.to_owned(), text);
@@ -409,6 +415,7 @@ pub(crate) fn from_gossip<'a>(
             DATA_PLANE => report.data_plane = from_json(key, value)?,
             DEGRADED_BACKENDS => report.degraded_backends = from_json(key, value)?,
             SERVER_REACH => report.server_reach = from_json(key, value)?,
+            CLIENT_PORTS => report.client_ports = Some(from_json(key, value)?),
             CERTIFICATE_WARNINGS => report.certificate_warnings = from_json(key, value)?,
             TRAFFIC_FAILURES => report.traffic_failures = Some(from_json(key, value)?),
             ANALYSIS => report.analysis = Some(from_json(key, value)?),

@@ -1,7 +1,7 @@
 //! Tests of encoding [`Facts`] (a node's report and cluster metadata) as gossip key-value pairs, and of decoding them.
 
 use hafleet_model::report::{
-    ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,
+    ApplyMethod, BackendPerformance, CanaryState, ClientPorts, ClockOffset, DegradedBackend,
     ExpiringCertificate, ProxyFailures, ReservedAddress, StallReason, UncoveredHosts, VipFault,
 };
 use hafleet_model::spec::{FloatingIp, NodeAddress};
@@ -137,6 +137,11 @@ fn full_facts() -> Facts {
                 since_ms: 9,
             }],
         },
+        client_ports: Some(ClientPorts {
+            listening: [80, 443].into(),
+            unreachable: [80].into(),
+            probes: [("lb2".parse().unwrap(), [(80, true), (443, false)].into())].into(),
+        }),
         server_reach: ServerReach::Lacking {
             reason: "no server is up".into(),
         },

@@ -5,6 +5,7 @@
 //! digests.
 
 mod capability;
+mod client_ports;
 mod serving;
 mod traffic;
 mod vip;
@@ -27,6 +28,7 @@ use crate::voters::StoreId;
 crate::serde_as_text!(InstanceName);
 
 pub use capability::Capability;
+pub use client_ports::ClientPorts;
 pub use serving::{ServerReach, ServingFault};
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 pub use vip::{ReservedAddress, VipFault, VipOwnership};
@@ -119,6 +121,9 @@ pub struct NodeReport {
     /// How the node's servers compare with those of its peers. [`Self::serving_fault`] interprets it.
     #[serde(default)]
     pub server_reach: ServerReach,
+    /// `None` in a stored report, and from agents that probe no client ports.
+    #[serde(skip)]
+    pub client_ports: Option<ClientPorts>,
     /// Warnings about the certificates that HAProxy serves.
     #[serde(rename = "served", default)]
     pub certificate_warnings: CertificateWarnings,
@@ -574,6 +579,22 @@ pub struct ReachedLimit {
     pub maxconn: u64,
     /// When the limit was reached, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
+}
+
+impl DegradedBackends {
+    /// Returns the names of the listed backends that have no server up.
+    pub fn down(&self) -> impl Iterator<Item = &str> {
+        let down = self.worst.iter().filter(|entry| entry.is_down);
+        down.map(|entry| entry.backend.as_str())
+    }
+
+    /// Returns whether truncation may have dropped an entry for `backend` that `is_severe`. The list is sorted by
+    /// severity, so no omitted entry is more severe than the last one.
+    pub fn may_omit(&self, backend: &str, is_severe: impl Fn(&DegradedBackend) -> bool) -> bool {
+        self.omitted_count > 0
+            && self.worst.last().is_none_or(is_severe)
+            && self.worst.iter().all(|entry| entry.backend != backend)
+    }
 }
 
 /// Aborts of a backend's established responses or tunnels, for which an inactivity timeout may be responsible.

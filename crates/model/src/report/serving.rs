@@ -15,8 +15,8 @@ pub enum ServerReach {
     Pending,
     /// A peer does better, but not yet for long, or a restarted HAProxy has not been compared yet.
     Suspect,
-    /// The node has no server up in most of the backends in which a peer has one, or lacks a bind that a peer has. It
-    /// may have recovered a short time ago.
+    /// The node lacks servers, a bind or a reachable client port that a peer has. It may have recovered a short time
+    /// ago.
     Lacking { reason: String },
     /// No peer does better. This also stands for agents that do not compare, and for results of later versions.
     #[default]
@@ -32,7 +32,7 @@ pub enum ServingFault<'r> {
     HaproxyDown,
     /// The machine has lost the address that clients connect to.
     AddressLost,
-    /// The node lacks servers or binds that a peer has. The text gives the details.
+    /// The node lacks servers, binds or reachable ports that a peer has. The text gives the details.
     Lacking(&'r str),
     /// The agent has just started, and has not checked HAProxy yet.
     HaproxyUnchecked,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Failover {
-    /// Whether a node is taken out of service if it has no server up in most of the backends in which another node has one.
+    /// Whether a node is taken out of service if it lacks servers, a bind or a reachable client port that another node has.
     pub require_servers: bool,
 }
 
