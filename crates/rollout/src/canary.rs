@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_model::NodeId;
-use hafleet_model::report::DegradedBackend;
+use hafleet_model::report::{DegradedBackend, DegradedBackends};
 use hafleet_model::rollout::Verdict;
 
 use crate::analysis::{Analysis, AnalysisRules, Assessment, Suspect, assess};
@@ -96,8 +96,8 @@ struct Peers {
     recent: Window,
     /// The peers' combined traffic in this attempt.
     totals: Interval,
-    /// Backends with most servers down on any peer.
-    degraded: BTreeSet<String>,
+    /// Each peer's list of degraded backends.
+    degraded: Vec<DegradedBackends>,
     /// Whether fewer than half of the polled peers reported an HAProxy that runs the old spec.
     is_mostly_unreachable: bool,
 }
@@ -228,7 +228,9 @@ impl Canary {
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
-        let interval = node.sampler.advance(now, sample.with_ejections(&degraded));
+        let interval = node
+            .sampler
+            .advance(now, sample.with_ejections(&degraded.worst));
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
         // `interval` is the traffic since the previous poll. If the node switched specs in that time, the counters mix
         // both specs, so drop the interval. A switch by reload (`is_partial`) is an exception, because the counters
@@ -266,12 +268,10 @@ impl Canary {
         }
 
         // Track how long a backend has been mostly down on this node, while the same backend works on the peers.
-        let down = degraded.into_iter().filter(|backend| {
+        let down = degraded.worst.into_iter().filter(|backend| {
             // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
-            is_mostly_down(backend)
-                && self.peers.has_working_servers(&backend.backend)
-                && !is_accepted
+            is_mostly_down(backend) && self.peers.has_working_servers(backend) && !is_accepted
         });
         let down = down.map(|backend| {
             let mut previous = node.servers_down.iter();
@@ -498,9 +498,8 @@ impl Peers {
             } = observation
             {
                 responded += 1;
-                let sample = sample.with_ejections(&degraded);
-                let down = degraded.into_iter().filter(is_mostly_down);
-                self.degraded.extend(down.map(|backend| backend.backend));
+                let sample = sample.with_ejections(&degraded.worst);
+                self.degraded.push(degraded);
                 if let Some(interval) = self.samplers.entry(id).or_default().advance(now, sample) {
                     sum.add(&interval);
                     seconds = seconds.max(interval.seconds);
@@ -516,13 +515,23 @@ impl Peers {
         }
     }
 
-    /// Returns whether `backend` has available servers on some peer, and is not mostly down on any peer.
-    fn has_working_servers(&self, backend: &str) -> bool {
+    /// Returns whether the backend of a canary's `failure` has available servers on some peer, and is not mostly down
+    /// on any peer. If a peer's list may omit the backend, only a higher number of servers shows that peers do better.
+    fn has_working_servers(&self, failure: &DegradedBackend) -> bool {
+        let backend = &failure.backend;
+        let mut listed = self.degraded.iter().flat_map(|list| &list.worst);
+        let is_down = listed.any(|entry| entry.backend == *backend && is_mostly_down(entry));
+        let may_omit =
+            |list: &DegradedBackends| list.may_omit(backend, DegradedBackend::lacks_servers);
+        let threshold = match self.degraded.iter().any(may_omit) {
+            true => u64::from(failure.up),
+            false => 0,
+        };
         let proxy = ProxyId::backend(backend);
         let mut rows = self
             .samplers
             .values()
             .filter_map(|sampler| sampler.row(&proxy));
-        !self.degraded.contains(backend) && rows.any(|row| row.servers > 0)
+        !is_down && rows.any(|row| row.servers > threshold)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_model::NodeId;
-use hafleet_model::report::DegradedBackend;
+use hafleet_model::report::DegradedBackends;
 
 use crate::counters::Sample;
 
@@ -21,7 +21,7 @@ pub enum Observation {
         is_candidate: bool,
         sample: Sample,
         /// The backends with servers that are down.
-        degraded: Vec<DegradedBackend>,
+        degraded: DegradedBackends,
     },
     /// HAProxy rejected the new spec, with this error.
     Rejected(String),

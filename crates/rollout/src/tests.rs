@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::report::{DegradedBackend, MaskedFailures};
+use hafleet_model::report::{DegradedBackend, DegradedBackends, MaskedFailures};
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::{self, StopAt};
 use hafleet_model::{NodeId, Revision, Term};
@@ -271,7 +271,7 @@ fn running(sample: Sample, is_candidate: bool) -> Observation {
     Observation::Running {
         is_candidate,
         sample,
-        degraded: Vec::new(),
+        degraded: DegradedBackends::default(),
     }
 }
 
@@ -555,7 +555,7 @@ fn past_saturation_excuses_only_a_similar_burst() {
 #[test]
 fn servers_alarm_needs_the_same_backend_down_for_five_seconds() {
     // Each entry lists the backends that are down on the canary during one second. Returns the second of the alarm.
-    let alarm_second = |outages: &[&[&str]]| {
+    let alarm_second = |outages: &[&[&str]], omitted_on_peer| {
         let (mut node, mut peer) = (
             Node::after_a_minute_of(normal),
             Node::after_a_minute_of(normal),
@@ -572,21 +572,27 @@ fn servers_alarm_needs_the_same_backend_down_for_five_seconds() {
             let observation = Observation::Running {
                 is_candidate: true,
                 sample: node.tick(normal),
-                degraded: degraded.collect(),
+                degraded: DegradedBackends {
+                    worst: degraded.collect(),
+                    ..DegradedBackends::default()
+                },
             };
+            let mut baseline = running(peer.tick(normal), false);
+            if let Observation::Running { degraded, .. } = &mut baseline {
+                degraded.omitted_count = omitted_on_peer;
+            }
             let observations = [
                 (node.id.clone(), observation),
-                (
-                    NodeId::new("lb2").unwrap(),
-                    running(peer.tick(normal), false),
-                ),
+                (NodeId::new("lb2").unwrap(), baseline),
             ];
             canary.observe(node.now, observations.into()).is_some()
         })
     };
     let (big, small, both): (&[&str], &[&str], &[&str]) = (&["big"], &["small"], &["small", "big"]);
-    assert_eq!(alarm_second(&[big, big, big, both, both, both]), Some(5));
-    assert_eq!(alarm_second(&[big, big, big, small, small, small]), None);
+    assert_eq!(alarm_second(&[big, big, big, both, both, both], 0), Some(5));
+    assert_eq!(alarm_second(&[big, big, big, small, small, small], 0), None);
+    // The peer also has only one server up, and its truncated list may omit the backend.
+    assert_eq!(alarm_second(&[big; 6], 1), None);
 }
 
 #[test]

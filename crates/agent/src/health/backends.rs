@@ -28,9 +28,21 @@ const MAX_LISTED_OVERRIDES: usize = 3;
 /// The failures that load balancers report for one backend.
 struct BackendFailures<'a> {
     name: &'a str,
-    /// The number of live load balancers whose HAProxy is up, whether or not they report a failure.
-    balancer_count: usize,
+    /// The live load balancers whose HAProxy is up, whether or not they report a failure.
+    balancers: &'a [&'a Member],
     reports: Vec<(&'a Member, &'a DegradedBackend)>,
+}
+
+/// The load balancers that a failure affects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    All,
+    /// The reports of all other load balancers are truncated, and may omit the failure.
+    PossiblyAll,
+    /// At least `unaffected` load balancers do not have the failure.
+    Partial {
+        unaffected: usize,
+    },
 }
 
 /// The rollout or spec change that probably caused a failure.
@@ -42,13 +54,10 @@ struct FailureOrigin {
 }
 
 pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
-    let balancers = || {
-        let live = snapshot.live_balancers();
-        live.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
-    };
-    let balancer_count = balancers().count();
+    let mut balancers = Vec::from_iter(snapshot.live_balancers());
+    balancers.retain(|member| member.report.data_plane.health == DataPlaneHealth::Up);
     let mut reports_by_backend: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for member in balancers() {
+    for &member in &balancers {
         for failure in &member.report.degraded_backends.worst {
             let reports = reports_by_backend.entry(&failure.backend).or_default();
             reports.push((member, failure));
@@ -63,7 +72,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
         .into_iter()
         .map(|(name, reports)| BackendFailures {
             name,
-            balancer_count,
+            balancers: &balancers,
             reports,
         });
     let problems = backend_failures.flat_map(|mut failures| {
@@ -93,9 +102,14 @@ impl BackendFailures<'_> {
             return None;
         }
         let name = self.name;
-        let (problem_id, location) = match nodes.len() == self.balancer_count {
-            true => (ProblemKey::BACKEND_DOWN, "any load balancer".to_owned()),
-            false => (
+        let extent = self.extent(&nodes, |failure| failure.is_down);
+        let (problem_id, location) = match extent {
+            Extent::All => (ProblemKey::BACKEND_DOWN, "any load balancer".to_owned()),
+            Extent::PossiblyAll => (
+                ProblemKey::BACKEND_DOWN,
+                self.describe_nodes(&nodes, extent),
+            ),
+            Extent::Partial { .. } => (
                 ProblemKey::BACKEND_DOWN_ON_SOME,
                 format_names(&node_ids(&nodes)),
             ),
@@ -103,7 +117,9 @@ impl BackendFailures<'_> {
         let symptom = format!("{name} has no server up on {location}");
         // If only one of several nodes is affected, suggest draining that node.
         let remedy = match nodes.as_slice() {
-            [node] if self.balancer_count > 1 => format!("hafleet node drain {}", node.report.id),
+            [node] if problem_id == ProblemKey::BACKEND_DOWN_ON_SOME => {
+                format!("hafleet node drain {}", node.report.id)
+            }
             _ => format!("hafleet server list {name}"),
         };
         let base = Problem {
@@ -125,7 +141,8 @@ impl BackendFailures<'_> {
         if nodes.is_empty() {
             return None;
         }
-        let (name, location) = (self.name, self.describe_nodes(&nodes));
+        let extent = self.extent(&nodes, |failure| failure.is_down);
+        let (name, location) = (self.name, self.describe_nodes(&nodes, extent));
         let symptom = format!(
             "{name} is failing open on {location}: no server passes its health check, so requests go to servers that fail it"
         );
@@ -165,14 +182,15 @@ impl BackendFailures<'_> {
             .iter()
             .take(DegradedBackend::MAX_LISTED_SERVERS);
         let servers = servers.map(|((server, treatment), nodes)| {
-            format!("{server} {treatment} on {}", self.describe_nodes(nodes))
+            let location = self.describe_nodes(nodes, self.extent(nodes, |_| true));
+            format!("{server} {treatment} on {location}")
         });
         let (name, servers) = (self.name, Vec::from_iter(servers).join("; "));
-        let cause = match nodes.len() == self.balancer_count {
-            true => {
+        let cause = match self.extent(&nodes, |_| true) {
+            Extent::All | Extent::PossiblyAll => {
                 "The servers pass their health checks, but respond with errors, hang or reset connections"
             }
-            false => {
+            Extent::Partial { .. } => {
                 "The other load balancers see no such failures: they have a better path to the servers, or other clients"
             }
         };
@@ -187,17 +205,32 @@ impl BackendFailures<'_> {
         })
     }
 
-    fn describe_nodes(&self, nodes: &[&Member]) -> String {
-        match nodes.len() == self.balancer_count {
-            true => "all load balancers".to_owned(),
-            false => format!("{} only", format_names(&node_ids(nodes))),
+    /// Returns the extent of a failure that `nodes` report. `is_as_severe` recognises failures of at least its severity.
+    fn extent(&self, nodes: &[&Member], is_as_severe: fn(&DegradedBackend) -> bool) -> Extent {
+        let reports = (self.balancers.iter()).map(|member| &member.report.degraded_backends);
+        let unknown = reports.filter(|report| report.may_omit(self.name, is_as_severe));
+        let others = self.balancers.len().saturating_sub(nodes.len());
+        match others.saturating_sub(unknown.count()) {
+            _ if others == 0 => Extent::All,
+            0 => Extent::PossiblyAll,
+            unaffected => Extent::Partial { unaffected },
+        }
+    }
+
+    fn describe_nodes(&self, nodes: &[&Member], extent: Extent) -> String {
+        let names = format_names(&node_ids(nodes));
+        match extent {
+            Extent::All => "all load balancers".to_owned(),
+            Extent::Partial { unaffected } if unaffected + nodes.len() == self.balancers.len() => {
+                format!("{names} only")
+            }
+            Extent::PossiblyAll | Extent::Partial { .. } => format!("{names} and possibly others"),
         }
     }
 
     /// Reports the failed servers of a backend that still has a server up on every node.
     fn failed_servers_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let name = self.name;
-        let is_everywhere = self.reports.len() == self.balancer_count;
         let nodes: Vec<_> = self.reports.iter().map(|(member, _)| *member).collect();
         let failures = || self.reports.iter().map(|(_, failure)| *failure);
         let down_servers = self
@@ -205,18 +238,17 @@ impl BackendFailures<'_> {
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        // If at most half of the nodes see the servers as down, the problem ID points at those nodes (`lb-differs`)
+        // If at least half of the nodes see the servers as up, the problem ID points at the other nodes (`lb-differs`)
         // rather than at the servers (`server-down`).
-        let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
-        let (problem_id, location) = if is_everywhere {
-            ("server-down", "all load balancers".to_owned())
-        } else if is_minority {
-            (
-                "lb-differs",
-                format!("{} only", format_names(&node_ids(&nodes))),
-            )
-        } else {
-            ("server-down", format_names(&node_ids(&nodes)))
+        let extent = self.extent(&nodes, DegradedBackend::lacks_servers);
+        let (problem_id, location) = match extent {
+            Extent::Partial { unaffected } if unaffected * 2 >= self.balancers.len() => {
+                ("lb-differs", self.describe_nodes(&nodes, extent))
+            }
+            Extent::Partial { .. } => ("server-down", format_names(&node_ids(&nodes))),
+            Extent::All | Extent::PossiblyAll => {
+                ("server-down", self.describe_nodes(&nodes, extent))
+            }
         };
         let fewest_up = failures()
             .map(|failure| (failure.up, failure.expected))
@@ -337,7 +369,7 @@ impl BackendFailures<'_> {
             // If the leader suspects a regression, it suspends the rollout by emptying the list of canaries. In that
             // case, assume that `nodes` were the canaries, unless every load balancer is affected.
             let are_canaries = match canaries.is_empty() {
-                true => nodes.len() < self.balancer_count,
+                true => nodes.len() < self.balancers.len(),
                 false => nodes.iter().all(is_canary),
             };
             are_canaries && period.contains(&since_ms)

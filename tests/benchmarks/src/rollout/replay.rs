@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_model::report::DegradedBackends;
 use hafleet_model::rollout::Verdict;
 use hafleet_model::spec::{self, RolloutRules};
 use hafleet_model::{NodeId, Revision, Term};
@@ -135,7 +136,7 @@ impl Replay {
                     let observation = Observation::Running {
                         is_candidate: node == canary_index && runs_candidate,
                         sample: samples[node].clone(),
-                        degraded: Vec::new(),
+                        degraded: DegradedBackends::default(),
                     };
                     (self.node_ids[node].clone(), observation)
                 })

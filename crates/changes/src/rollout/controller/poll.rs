@@ -165,7 +165,7 @@ pub(super) fn observation(
         Ok(response) => {
             let pid = response.info.number("Pid").unwrap_or_default();
             let sample = response.table.map(|table| Sample::parse(&table, pid));
-            let degraded = member.map(|member| member.report.degraded_backends.worst.clone());
+            let degraded = member.map(|member| member.report.degraded_backends.clone());
             Observation::Running {
                 is_candidate,
                 sample: sample.unwrap_or_default(),
