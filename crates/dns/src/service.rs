@@ -18,7 +18,7 @@ pub struct NodeObservation {
     /// Whether the agent reports that HAProxy is serving, and has a definite result for `lacks_servers`. This field is
     /// ignored unless `is_live` is set.
     pub is_serving: bool,
-    /// Whether HAProxy has no server up in most of the backends in which other nodes have one.
+    /// Whether the node lacks servers, binds or reachable client ports that other nodes have.
     pub lacks_servers: bool,
     /// Whether the agent has not caught up with the fleet's spec and servers since it started.
     pub is_behind: bool,
@@ -55,7 +55,7 @@ pub enum PublicationState {
 }
 
 const NO_SERVERS: PublicationState =
-    PublicationState::OutOfService("most backends have no server up, unlike on other nodes");
+    PublicationState::OutOfService("lacks servers or client ports that other nodes have");
 
 impl NodeObservation {
     /// Returns whether the node is known to serve any clients that reach it, even if it is drained.
@@ -164,7 +164,7 @@ pub fn select_nodes(
         let kept = beyond_half(lacking, published.len(), previous);
         held_back = (!kept.is_empty()).then(|| {
             format!(
-                "more than half of the nodes lack servers; keeping {} published",
+                "more than half of the nodes lack servers or client ports; keeping {} published",
                 join(&kept)
             )
         });

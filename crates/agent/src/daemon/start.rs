@@ -55,6 +55,7 @@ use crate::config::Config;
 use crate::health::activity::{self, ActivityHistory, ActivityLoop};
 use crate::health::backend_monitor::{self, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
+use crate::health::reach::port_prober::{self, PortProber};
 use crate::health::reach::{self, ReachMonitor};
 use crate::health::resilience::{self, ResilienceLoop};
 use crate::health::route_monitor::{self, RouteMonitor};
@@ -442,6 +443,8 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
             VipMonitor::new(fleet.clone(), renderer.inspector.clone(), &config.data_dir);
         tasks.spawn_loop(vip_monitor, vrrp::monitor::SCHEDULE);
     }
+    let port_prober = PortProber::new(fleet.clone(), renderer.inspector.clone());
+    tasks.spawn_loop(port_prober, port_prober::SCHEDULE);
     let clock_loop = ClockLoop::new(fleet.clone(), config.data_dir.clone());
     tasks.spawn_loop(clock_loop, clocks::SCHEDULE);
 }

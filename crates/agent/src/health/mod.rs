@@ -9,6 +9,7 @@ pub(crate) mod backend_monitor;
 mod backends;
 mod certificates;
 pub(crate) mod change_history;
+mod client_ports;
 mod conditions;
 mod masked;
 mod overrides;

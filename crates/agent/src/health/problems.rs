@@ -49,6 +49,7 @@ pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let mut problems = snapshot.membership_problems();
     problems.extend(snapshot.haproxy_problems());
     problems.extend(super::saturation::detect_problems(snapshot));
+    problems.extend(super::client_ports::detect_problems(snapshot));
     problems.extend(super::vips::detect_problems(snapshot));
     problems.extend(backends::detect_problems(snapshot));
     problems.extend(snapshot.certificate_problems());

@@ -165,6 +165,65 @@ fn healthy_fleet_has_no_problems() {
 }
 
 #[test]
+fn truncated_report_is_no_evidence_of_a_working_backend() {
+    // lb1 lists `site`. The other nodes list only `other`, and have omitted `omitted` backends.
+    let problem = |site, other, omitted| {
+        let (mut view, spec) = fleet();
+        report_failure(&mut view, &[0], &backend_failure("site", site, &["s1"], 0));
+        report_failure(
+            &mut view,
+            &[1, 2],
+            &backend_failure("other", other, &["s1"], 0),
+        );
+        for member in &mut view.members[1..] {
+            Arc::make_mut(&mut member.report)
+                .degraded_backends
+                .omitted_count = omitted;
+        }
+        let problems = detect(&view, &spec, &Overrides::default());
+        let problem = problems
+            .iter()
+            .find(|problem| problem.subject == "site")
+            .unwrap();
+        format!("{}: {}", problem.id, problem.symptom)
+    };
+    assert_eq!(
+        problem(SOME_DOWN, SOME_DOWN, 0),
+        "lb-differs: s1 of site is DOWN on lb1 only (1 of 2 up)"
+    );
+    assert_eq!(
+        problem(SOME_DOWN, SOME_DOWN, 1),
+        "server-down: s1 of site is DOWN on lb1 and possibly others (1 of 2 up)"
+    );
+    assert_eq!(
+        problem(ALL_DOWN, ALL_DOWN, 1),
+        "backend-down: site has no server up on lb1 and possibly others"
+    );
+    // Outages are listed first, so these reports omit none.
+    assert_eq!(
+        problem(ALL_DOWN, SOME_DOWN, 1),
+        "backend-down-on-some: site has no server up on lb1"
+    );
+}
+
+#[test]
+fn unreachable_port_is_critical_unless_the_node_is_drained() {
+    let (mut view, spec) = fleet();
+    let report = Arc::make_mut(&mut view.members[1].report);
+    report.client_ports.get_or_insert_default().unreachable = [80].into();
+    let (id, mut overrides) = (report.id.clone(), Overrides::default());
+    let problems = detect(&view, &spec, &overrides);
+    assert_eq!(
+        problems[0].symptom,
+        "Peers can no longer connect to port 80 of lb2"
+    );
+    assert_eq!(problems[0].level, Level::Critical);
+    let provenance = provenance_since(NOW);
+    overrides.nodes.insert(id, NodeDrain { provenance });
+    assert_eq!(detect(&view, &spec, &overrides)[0].level, Level::Warning);
+}
+
+#[test]
 fn outage_after_spec_change_suggests_rollback() {
     let (mut view, spec) = fleet();
     let down = backend_failure("site", ALL_DOWN, &["s1", "s2"], NOW - 146_000);

@@ -17,6 +17,7 @@ mod backend;
 mod backend_policy;
 mod backend_templates;
 mod capture;
+mod check_lag;
 mod ciphers;
 mod client_certificates;
 mod condition;
@@ -80,6 +81,7 @@ pub use backend::{RenderedBackend, algorithm};
 pub use capture::{
     CAPTURE_MAP, CAPTURE_RING, CaptureLevel, frontends_without_capture, is_capture_line,
 };
+pub use check_lag::check_lags;
 pub(crate) use ciphers::LEGACY_SECURITY_LEVEL;
 pub(crate) use connection_limit::is_connection_limit_line;
 pub(crate) use early_rules::TUNNEL_RULES;

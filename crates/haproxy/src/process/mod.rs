@@ -27,6 +27,7 @@ pub(crate) use proc_net::{
 };
 pub use service::{ProcessMode, ServiceError};
 pub(crate) use service::{call as call_service, find_by_config, reload_master};
+pub use sock_diag::has_waiting_connections;
 pub(crate) use sock_diag::peer_socket;
 pub(crate) use stall::Stall;
 pub use start::StartError;

@@ -41,6 +41,8 @@ const INET_DIAG_INFO: u16 = 2;
 // The length and the field offsets of a `struct inet_diag_msg`, which describes one socket in a response.
 const DIAG_MSG_LEN: usize = 72;
 const STATE_OFFSET: usize = 1;
+/// For a listener, the number of connections in its accept queue.
+const RECEIVE_QUEUE_OFFSET: usize = 56;
 const UID_OFFSET: usize = 64;
 const INODE_OFFSET: usize = 68;
 
@@ -106,6 +108,24 @@ pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
         Some(())
     })?;
     Ok(sockets)
+}
+
+/// Returns whether connections wait in the accept queue of a listener on `port`.
+///
+/// # Errors
+/// Fails if the kernel lacks sock_diag or denies access.
+pub fn has_waiting_connections(port: u16) -> io::Result<bool> {
+    let query = Query {
+        states: LISTEN_MASK,
+        port,
+        extensions: NO_EXTENSIONS,
+    };
+    let mut is_waiting = false;
+    dump(query, |body| {
+        is_waiting |= u32_at(body, RECEIVE_QUEUE_OFFSET)? > 0;
+        Some(())
+    })?;
+    Ok(is_waiting)
 }
 
 /// Returns the inode and local port of each established connection.

@@ -1,15 +1,22 @@
-//! Detects that this node cannot reach the servers that its peers reach, and gossips that as its [`ServerReach`].
+//! Detects that this node serves clients worse than its peers do, and gossips that as its [`ServerReach`].
 //!
 //! Reading all server rows delays client requests. While all is well, the monitor therefore reads only the row of one
 //! working server, the *sentinel*. A lost route fails the sentinel's next check, long before HAProxy marks any server
-//! down. The monitor then [surveys](survey) all servers. If most backends fail, it queries the rows of a few peers, so
-//! that the [verdict] is based on current evidence.
+//! down. The monitor then [surveys](survey) all servers. If backends fail that a peer may have, it queries the rows of
+//! a few peers for a [comparison], so that the [verdict] is based on current evidence.
 //!
-//! A node whose HAProxy had to start without a bind gets the same verdict, if a peer has all binds.
+//! A node gets the same verdict if its HAProxy had to start without a bind that a peer has, or if its peers can no
+//! longer reach one of its client ports ([`port_prober`], [`port_rule`]).
 
+mod comparison;
+#[cfg(test)]
+mod fixture;
+pub(crate) mod port_prober;
+mod port_rule;
 mod survey;
 mod verdict;
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +26,7 @@ use hafleet_changes::NodeStatistics;
 use hafleet_cluster::{Liveness, Member, View};
 use hafleet_dataplane::{RunningState, running_state};
 use hafleet_haproxy::Inspector;
+use hafleet_haproxy::process::has_waiting_connections;
 use hafleet_kit::block_in_place;
 use hafleet_model::NodeId;
 use hafleet_model::report::{DataPlaneHealth, NodeCondition, NodeReport, ServerReach};
@@ -28,6 +36,8 @@ use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, Substitutes
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use comparison::{Comparison, Peers};
+use port_rule::{PortRule, accepted_connections, port_failures};
 use survey::{Finding, Survey, is_working};
 use verdict::{Circumstances, Verdict};
 
@@ -48,6 +58,8 @@ pub(crate) struct ReachMonitor {
     inspector: Inspector,
     statistics: Arc<dyn NodeStatistics>,
     view: watch::Receiver<Arc<View>>,
+    comparison: Comparison,
+    ports: PortRule,
     verdict: Verdict,
     /// No survey starts before this time.
     next_survey: Instant,
@@ -73,14 +85,32 @@ type Outages = (BTreeSet<String>, u32);
 
 fn outages(report: &NodeReport) -> Outages {
     let degraded = &report.degraded_backends;
-    let down = degraded.worst.iter().filter(|backend| backend.is_down);
-    let names = down.map(|backend| backend.backend.clone());
+    let names = degraded.down().map(str::to_owned);
     (names.collect(), degraded.omitted_count)
 }
 
 fn serving_peers(view: &View) -> impl Iterator<Item = &Member> {
     view.live_peers()
         .filter(|peer| peer.report.data_plane.health == DataPlaneHealth::Up)
+}
+
+/// Returns the few peers that are most likely to do better than the node `local`.
+fn peers_to_query<'v>(view: &'v View, local: &NodeId) -> Vec<&'v Member> {
+    let holders: BTreeSet<_> = view.floating_ips().map(|(_, node)| node).collect();
+    let mut peers: Vec<_> = serving_peers(view).collect();
+    // The holders of floating IPs have the traffic. Among equal peers, each node queries those that follow it, so that
+    // a fleet-wide outage overloads no node.
+    peers.sort_by_cached_key(|peer| {
+        let (id, degraded) = (&peer.report.id, &peer.report.degraded_backends);
+        let is_doubtful = peer.liveness != Liveness::Live || peer.report.cannot_serve();
+        // Any backend that a truncated report omits may be down.
+        let down = degraded
+            .down()
+            .fold(degraded.omitted_count, |count, _| count.saturating_add(1));
+        (is_doubtful, down, !holders.contains(id), id < local)
+    });
+    peers.truncate(MAX_PEERS);
+    peers
 }
 
 impl ReachMonitor {
@@ -94,6 +124,8 @@ impl ReachMonitor {
             fleet,
             inspector,
             statistics,
+            comparison: Comparison::default(),
+            ports: PortRule::default(),
             verdict: Verdict::new(ServerReach::Pending),
             next_survey: Instant::now(),
             trigger: Trigger::Always,
@@ -103,7 +135,6 @@ impl ReachMonitor {
     async fn needs_survey(&self, view: &View, report: &NodeReport) -> bool {
         match &self.trigger {
             Trigger::Always => true,
-            _ if self.compare_binds(view).is_some() => true,
             Trigger::Change(surveyed) => running_state(view) != *surveyed,
             Trigger::Failure {
                 sentinel: (backend, server),
@@ -119,21 +150,27 @@ impl ReachMonitor {
         }
     }
 
-    /// Updates the verdict and schedules the next survey. Returns `None` if HAProxy does not respond.
-    async fn survey(&mut self, view: &View, report: &NodeReport) -> Option<()> {
-        let (mask, with_info) = (RowKind::Backend.mask() | RowKind::Server.mask(), false);
+    async fn read_statistics(&self, kinds: [RowKind; 2]) -> Option<Statistics> {
+        let (mask, with_info) = (kinds[0].mask() | kinds[1].mask(), false);
         let output = self.inspector.raw_stats(mask, with_info).await.ok()??;
-        let statistics = block_in_place(|| Statistics::parse(&output.stat)).ok()?;
-        let is_declared = |backend: &str| self.inspector.needs_servers(backend);
-        let survey = Survey::new(&statistics, is_declared);
-        let finding = self.compare_binds(view);
-        let finding = if let Some(finding) = finding.or_else(|| survey.finding_without_peers()) {
-            finding
-        } else {
-            let (tables, is_complete) = self.peer_servers(view).await;
-            let peers = tables.iter();
-            let peers = peers.map(|(id, table)| (id, Survey::new(table, is_declared)));
-            block_in_place(|| survey.compare(&peers.collect::<Vec<_>>(), is_complete, is_declared))
+        block_in_place(|| Statistics::parse(&output.stat)).ok()
+    }
+
+    /// Updates the verdict and schedules the next survey. A `listener_finding` takes the place of the comparison of
+    /// servers. Returns `None` if HAProxy does not respond.
+    async fn survey(
+        &mut self,
+        view: &View,
+        report: &NodeReport,
+        listener_finding: Option<Finding>,
+    ) -> Option<()> {
+        let statistics = self
+            .read_statistics([RowKind::Backend, RowKind::Server])
+            .await?;
+        let survey = Survey::new(&statistics, |backend| self.inspector.needs_servers(backend));
+        let finding = match listener_finding {
+            Some(finding) => finding,
+            None => self.compare_servers(view, &survey).await,
         };
         let circumstances = Circumstances {
             is_up_to_date: self.fleet.is_up_to_date(report),
@@ -144,6 +181,7 @@ impl ReachMonitor {
                 Substitutes::Failing(_) | Substitutes::Absent => Some(false),
             },
             has_serving_peer: serving_peers(view).next().is_some(),
+            may_still_lack: self.ports.has_withdrawn || self.comparison.has_deficit(),
         };
         let now = Instant::now();
         self.verdict.observe(&finding, circumstances, now);
@@ -151,7 +189,9 @@ impl ReachMonitor {
         let sentinel = survey.working_server();
         let sentinel = sentinel.and_then(|row| row.number("iid").zip(row.number("sid")));
         let (interval, trigger) = match (&self.verdict.reach, finding, sentinel) {
-            (ServerReach::Adequate, Finding::Working, Some(sentinel)) => {
+            (ServerReach::Adequate, Finding::Working, Some(sentinel))
+                if !self.comparison.has_deficit() =>
+            {
                 let outages = outages(report);
                 (URGENT_INTERVAL, Trigger::Failure { sentinel, outages })
             }
@@ -165,6 +205,71 @@ impl ReachMonitor {
         self.next_survey = now + interval + INTERVAL_PER_ROW * rows;
         self.trigger = trigger;
         Some(())
+    }
+
+    async fn compare_servers(&mut self, view: &View, survey: &Survey<'_>) -> Finding {
+        // Gossip only saves queries. That a peer does not list a backend as down is no evidence that it works there.
+        let may_work_on_a_peer = |backend: &str| {
+            let mut reports = serving_peers(view).map(|peer| &peer.report.degraded_backends);
+            reports.any(|degraded| degraded.down().all(|name| name != backend))
+        };
+        let needs_peers =
+            survey.finding_without_peers().is_none() || survey.lacking().any(may_work_on_a_peer);
+        let now = Instant::now();
+        let (tables, is_complete) = match needs_peers {
+            true => self.peer_servers(view).await,
+            false => (Vec::new(), serving_peers(view).next().is_some()),
+        };
+        let (inspector, is_out_of_service) = (&self.inspector, self.verdict.is_out_of_service());
+        let mut compare = || {
+            let is_declared = |backend: &str| inspector.needs_servers(backend);
+            let surveys = (tables.iter()).map(|(id, table)| (id, Survey::new(table, is_declared)));
+            let surveys = surveys.collect();
+            let peers = Peers {
+                surveys,
+                is_complete,
+            };
+            let lags = LazyCell::new(|| inspector.check_lags());
+            let lag = |backend: &str| lags.get(backend).copied().unwrap_or_default();
+            (self.comparison).observe(survey, &peers, is_out_of_service, lag, now)
+        };
+        match needs_peers {
+            true => block_in_place(compare),
+            false => compare(),
+        }
+    }
+
+    /// Gossips which client ports are unreachable, and returns a finding if the node should leave service for that.
+    async fn compare_ports(&mut self, view: &View, report: &NodeReport) -> Option<Finding> {
+        let mut failures = Vec::new();
+        let failing = port_failures(view, &report.id);
+        if !failing.is_empty() {
+            let statistics = self
+                .read_statistics([RowKind::Frontend, RowKind::Listener])
+                .await;
+            // Peers may not know yet that a port has been removed.
+            let listening = port_prober::client_ports(&self.inspector);
+            let failing = failing
+                .into_iter()
+                .filter(|failure| listening.contains(&failure.port));
+            failures.extend(failing.map(|failure| {
+                let is_idle = has_waiting_connections(failure.port).is_ok_and(|waits| !waits);
+                let statistics = statistics.as_ref().filter(|_| is_idle);
+                (
+                    failure,
+                    statistics.map(|rows| accepted_connections(rows, failure.port)),
+                )
+            }));
+        }
+        let now = Instant::now();
+        let finding = (self.ports).observe(&failures, self.verdict.is_out_of_service(), now);
+        let unreachable = self.ports.unreachable(now);
+        if (report.client_ports.iter()).any(|ports| ports.unreachable != unreachable) {
+            self.fleet.cluster.update_report(|report| {
+                report.client_ports.get_or_insert_default().unreachable = unreachable;
+            });
+        }
+        finding
     }
 
     /// Returns a finding if HAProxy runs without some of its binds, and a peer in service has all of its own.
@@ -184,21 +289,13 @@ impl ReachMonitor {
         Some(Finding::Worse(reason))
     }
 
-    /// Returns the server rows of the few peers that are most likely to do better, and whether that evidence is
-    /// complete. The evidence is incomplete if a query fails, or if other load balancers exist but none is up.
+    /// Returns the backend and server rows of a few peers, and whether that evidence is complete. The evidence is
+    /// incomplete if a query fails, or if other load balancers exist but none is up.
     async fn peer_servers(&self, view: &View) -> (Vec<(NodeId, Statistics)>, bool) {
-        let mut peers: Vec<_> = serving_peers(view).collect();
-        // Among equal peers, each node asks those that follow it, so that a fleet-wide outage overloads no node.
-        peers.sort_by_cached_key(|peer| {
-            let (down, omitted) = outages(&peer.report);
-            let precedes = peer.report.id < self.fleet.node;
-            let is_doubtful = peer.liveness != Liveness::Live || peer.report.cannot_serve();
-            (is_doubtful, down.len(), omitted, precedes)
-        });
-        peers.truncate(MAX_PEERS);
+        let peers = peers_to_query(view, &self.fleet.node);
         let request = &PartialResultRequest {
             table: Some(Selection {
-                kinds: [RowKind::Server].into(),
+                kinds: [RowKind::Backend, RowKind::Server].into(),
                 columns: Columns::Some(survey::columns().map(str::to_owned).collect()),
                 proxies: None,
             }),
@@ -256,16 +353,19 @@ impl Reconcile for ReachMonitor {
             return Outcome::Done;
         };
         let spec = self.fleet.specs.newest();
-        let is_due = activation == Activation::Change || Instant::now() >= self.next_survey;
+        let port_finding = self.compare_ports(&view, report).await;
         if spec.is_some_and(|loaded| !loaded.spec.failover.require_servers) {
             self.verdict = Verdict::new(ServerReach::Adequate);
+            self.comparison = Comparison::default();
             self.trigger = Trigger::Always;
-        } else if is_due
-            && self.needs_survey(&view, report).await
-            && self.survey(&view, report).await.is_none()
-        {
-            self.verdict.interrupt(report.data_plane.health);
-            self.trigger = Trigger::Always;
+        } else if activation == Activation::Change || Instant::now() >= self.next_survey {
+            let finding = self.compare_binds(&view).or(port_finding);
+            if (finding.is_some() || self.needs_survey(&view, report).await)
+                && self.survey(&view, report, finding).await.is_none()
+            {
+                self.verdict.interrupt(report.data_plane.health);
+                self.trigger = Trigger::Always;
+            }
         }
         self.publish(&report.server_reach);
         match self.trigger {
@@ -275,5 +375,27 @@ impl Reconcile for ReachMonitor {
             },
             _ => Outcome::Done,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_model::report::DegradedBackend;
+
+    use super::fixture::{fleet, node, report_of};
+    use super::*;
+
+    #[test]
+    fn truncated_report_does_not_make_a_peer_look_better() {
+        let mut view = fleet(5);
+        let outage = DegradedBackend {
+            is_down: true,
+            ..DegradedBackend::default()
+        };
+        for (number, listed, omitted) in [(2, 4, 9), (3, 4, 9), (4, 4, 9), (5, 5, 0)] {
+            let degraded = &mut report_of(&mut view, number).degraded_backends;
+            (degraded.worst, degraded.omitted_count) = (vec![outage.clone(); listed], omitted);
+        }
+        assert_eq!(peers_to_query(&view, &node(1))[0].report.id, node(5));
     }
 }

@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use super::survey::Finding;
 
-/// How long a peer must do better before the node leaves service. Nodes check a server at different moments, so they
-/// can disagree about a server that all of them see alike. With default health checks, they do so for less than this.
+/// How long a peer must do better before the node leaves service. Gossip about binds and ports may be that old.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
 /// How long a suspicion outlasts its last finding while servers await their checks, as they do after a reload.
 const SUSPICION_TIME: Duration = Duration::from_secs(5);
@@ -29,6 +28,8 @@ pub(super) struct Circumstances {
     pub(super) has_substitute: Option<bool>,
     /// Whether a live peer reports that its HAProxy is up.
     pub(super) has_serving_peer: bool,
+    /// Whether the node may still lack a backend or a port, which only its peers could tell.
+    pub(super) may_still_lack: bool,
 }
 
 #[derive(Debug)]
@@ -55,6 +56,10 @@ impl Verdict {
             suspected_at: None,
             substitute_seen_at: None,
         }
+    }
+
+    pub(super) fn is_out_of_service(&self) -> bool {
+        matches!(self.reach, ServerReach::Lacking { .. })
     }
 
     /// Records that HAProxy has not responded. The stable period starts again. If HAProxy is down, its next process may
@@ -110,7 +115,8 @@ impl Verdict {
         let is_in_service = match self.reach {
             ServerReach::Adequate | ServerReach::Suspect => true,
             ServerReach::Lacking { .. } => {
-                let is_needed = *finding == Finding::Working && fleet.has_substitute != Some(true);
+                let is_needed = *finding == Finding::Working
+                    && !fleet.has_substitute.unwrap_or(fleet.may_still_lack);
                 is_needed || has_lasted(self.stable_since, STABLE_PERIOD)
             }
             ServerReach::Pending => {
@@ -143,6 +149,7 @@ mod tests {
         are_servers_settled: true,
         has_substitute: Some(true),
         has_serving_peer: true,
+        may_still_lack: false,
     };
 
     /// Observes one finding per second, and returns the verdict after each: `+` adequate, `~` suspect, `-` lacking or
@@ -216,6 +223,15 @@ mod tests {
             ..NORMAL
         };
         assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "~~~---+");
+        // A restart of the peer's agent is no evidence of a recovery.
+        let unconfirmed = Circumstances {
+            may_still_lack: true,
+            ..alone
+        };
+        assert_eq!(
+            verdicts(ServerReach::Adequate, unconfirmed, "XXXXww"),
+            "~~~---"
+        );
     }
 
     #[test]

@@ -241,6 +241,14 @@ impl Inspector {
             .collect()
     }
 
+    /// Returns the [check lag](render::check_lags) of each backend that was last applied. This parses the configuration.
+    pub fn check_lags(&self) -> BTreeMap<String, Duration> {
+        let applied = self.shared.last_applied.lock().clone();
+        applied.map_or_else(BTreeMap::new, |(_, rendered)| {
+            render::check_lags(rendered.body())
+        })
+    }
+
     /// Returns the [tunnel timeout](RenderedBackend::tunnel_timeout) of `backend`, or `None` for an unknown backend.
     pub fn tunnel_timeout(&self, backend: &str) -> Option<Duration> {
         self.with_applied_backend(backend, |backend| backend.tunnel_timeout)
