@@ -53,7 +53,7 @@ const SCENARIOS: &[&[Scenario]] = &[
 /// - It clears too quickly to observe.
 /// - It cannot occur while the problem with the ID `rollout` is active.
 /// - It needs a spec from a later release.
-const TESTED_ELSEWHERE: [&str; 31] = [
+const TESTED_ELSEWHERE: [&str; 32] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -74,6 +74,7 @@ const TESTED_ELSEWHERE: [&str; 31] = [
     "maintenance",
     "maxconn-reached",
     "no-leader",
+    "port-unreachable",
     "requests-unanswered",
     "backend-errors",
     "restore-on-hold",

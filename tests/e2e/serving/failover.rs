@@ -10,6 +10,7 @@ use hafleet_tests::backend::BackendServer;
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, RouteLoss};
 use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::request::KeepAliveConnection;
 use hafleet_tests::serving::{
     Moves, SERVER_NETWORK, SERVERS, ServingFleet, VIP, checked_spec, start_servers,
 };
@@ -28,11 +29,11 @@ use crate::vips::{check_failover_order, rank_of};
 const REACTION_TIME: Duration = Duration::from_secs(10);
 /// Long enough for a VIP that the wrong node has taken to move again.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-const NO_MOVES: Moves = Moves { vips: 0, dns: 0 };
+pub(super) const NO_MOVES: Moves = Moves { vips: 0, dns: 0 };
 /// The frontend ports of the backends that [`with_extra_backends`] adds.
 const EXTRA_PORTS: [u16; 2] = [8081, 8082];
 
-fn pause(duration: Duration) {
+pub(super) fn pause(duration: Duration) {
     repeat_for(Instant::now(), duration, || ());
 }
 
@@ -41,7 +42,7 @@ fn node_command(fleet: &Fleet, verb: &str, number: usize, options: &[&str]) -> C
     fleet.client().run(&[&command[..], options].concat())
 }
 
-fn start_load(fleet: &Fleet) -> Load {
+pub(super) fn start_load(fleet: &Fleet) -> Load {
     let targets = vec![(VIP, TRAFFIC_PORT).into()];
     Load::start(fleet.outside(), LoadPlan { targets, rate: 50 })
 }
@@ -247,6 +248,87 @@ fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
     assert_eq!(get_from_agent(fleet, holder, "/ready?servers").0, "503");
     fleet.restore_route(holder, SERVER_NETWORK);
     wait_readiness(fleet, holder, "200");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn shared_fault_moves_nothing_with_slow_checks() {
+    const INTERVAL: Duration = Duration::from_secs(12);
+    let spec = checked_spec("first", "{type: tcp, interval: 12s, rise: 2, fall: 1}");
+    let (fixture, servers) = ServingFleet::start(&spec, 1, enable_http);
+    let (fleet, holder) = (fixture.fleet(), fixture.holder());
+    let others = fleet.all_except(&[holder]);
+
+    // Checks start with a reload, so the holder notices the fault 7 s before its peers.
+    node_command(fleet, "reload", holder, &[]).expect_code(0);
+    pause(Duration::from_secs(7));
+    for number in &others {
+        node_command(fleet, "reload", *number, &[]).expect_code(0);
+    }
+    pause(SETTLE_TIME);
+    let mut restarted = None;
+    let moves = fixture.moves_during(|| {
+        drop(servers);
+        pause(2 * INTERVAL);
+        restarted = Some(start_servers(fleet));
+        for number in fleet.node_numbers() {
+            wait_result(fleet, number, TRAFFIC_PORT, Ok(()));
+        }
+        pause(SETTLE_TIME);
+    });
+    assert_eq!(moves, NO_MOVES);
+
+    fleet.break_route(holder, SERVER_NETWORK, RouteLoss::Unreachable);
+    fixture.wait_served_on(VIP, &others);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn node_that_lacks_only_the_busiest_backend_gets_no_clients() {
+    const OTHER_NETWORK: &str = "10.89.0.0/24";
+    const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
+    let (fixture, servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    fleet.route_to_outside(OTHER_NETWORK);
+    let _other_server = BackendServer::start(fleet.outside(), (OTHER_SERVER, 9100).into(), "other");
+    fixture.apply(&with_extra_backends(&[OTHER_SERVER; 2]));
+    let holder = fixture.holder();
+    let others = fleet.all_except(&[holder]);
+
+    // All nodes lose `app`, and then only the holder does, while it is not the busiest backend.
+    let mut restarted = None;
+    let moves = fixture.moves_during(|| {
+        let mut session =
+            KeepAliveConnection::open(fleet.outside(), (VIP, EXTRA_PORTS[0]).into()).unwrap();
+        let busy_app = start_load(fleet);
+        drop(servers);
+        repeat_for(Instant::now(), REACTION_TIME, || {
+            drop(session.get("/").unwrap())
+        });
+        restarted = Some(start_servers(fleet));
+        drop(busy_app);
+        for number in fleet.node_numbers() {
+            wait_result(fleet, number, TRAFFIC_PORT, Ok(()));
+        }
+
+        let targets = [TRAFFIC_PORT, EXTRA_PORTS[0], EXTRA_PORTS[0]];
+        let targets = targets.map(|port| (VIP, port).into()).to_vec();
+        let _load = Load::start(fleet.outside(), LoadPlan { targets, rate: 30 });
+        fleet.break_route(holder, SERVER_NETWORK, RouteLoss::Unreachable);
+        pause(2 * REACTION_TIME);
+        fleet.restore_route(holder, SERVER_NETWORK);
+        wait_result(fleet, holder, TRAFFIC_PORT, Ok(()));
+    });
+    assert_eq!(moves, NO_MOVES);
+
+    // A standby has no traffic of its own, and is judged by the holder's.
+    let _load = start_load(fleet);
+    fleet.break_route(others[0], SERVER_NETWORK, RouteLoss::Unreachable);
+    fixture.dns.wait_published(&fleet.all_except(&others[..1]));
+    fleet.break_route(holder, SERVER_NETWORK, RouteLoss::Unreachable);
+    fixture.wait_served_on(VIP, &others[1..]);
+    wait_cannot_serve(fleet, &[holder, others[0]]);
 }
 
 #[test]

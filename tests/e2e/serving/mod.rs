@@ -1,6 +1,7 @@
-//! Clients are sent only to nodes that can serve them. A node *cannot serve* if it has no server up in most of the
-//! backends in which a peer has one.
+//! Clients are sent only to nodes that can serve them. A node *cannot serve* if it lacks servers, a bind or a
+//! reachable client port that a peer has.
 
+mod client_ports;
 mod failover;
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Faults of a node's machine and its environment: power, routes and files.
+//! Faults of a node's machine and its environment: power, routes, firewalls and files.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Fault;
 use crate::deadline::sleep;
 use crate::fault_runner::FaultRunner;
-use crate::fleet::{Fleet, RouteLoss};
+use crate::fleet::{Firewall, Fleet, RouteLoss};
 use crate::vip::FREE_ADDRESSES;
 
 /// Cuts the power of machines. Their peers and clients receive no FIN or RST.
@@ -141,6 +141,36 @@ impl Fault for LostRoute {
 
     fn disrupted_nodes(&self) -> BTreeSet<usize> {
         self.nodes.iter().copied().collect()
+    }
+}
+
+/// Closes a client port in a node's firewall.
+#[derive(Debug)]
+pub struct ClosedPort {
+    pub node: usize,
+    pub port: u16,
+    pub firewall: Firewall<'static>,
+}
+
+impl fmt::Display for ClosedPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (node, port) = (self.node, self.port);
+        write!(f, "node {node} closes port {port} ({:?})", self.firewall)
+    }
+}
+
+impl Fault for ClosedPort {
+    fn inject(&mut self, runner: &FaultRunner) {
+        let fleet = runner.fleet();
+        fleet.close_port(self.node, self.port, self.firewall);
+    }
+
+    fn recover(&mut self, runner: &FaultRunner) {
+        runner.fleet().open_ports(self.node);
+    }
+
+    fn disrupted_nodes(&self) -> BTreeSet<usize> {
+        [self.node].into()
     }
 }
 

@@ -20,7 +20,7 @@ use crate::fault_runner::FaultRunner;
 pub use clock::ClockSkew;
 pub use corruption::{CorruptStore, Corruption};
 pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk, UnwritableDisk};
-pub use machine::{LostRoute, MissingFile, PowerLoss};
+pub use machine::{ClosedPort, LostRoute, MissingFile, PowerLoss};
 pub use network::{
     Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, SlowUplink,
     delay_all_links,

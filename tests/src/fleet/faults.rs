@@ -1,6 +1,7 @@
 //! Shorthands for injecting process and network faults into a fleet.
 
 use std::net::Ipv4Addr;
+use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::{Fleet, OUTSIDE_ADDRESS};
@@ -18,6 +19,15 @@ pub enum RouteLoss {
     Unreachable,
     /// Packets are dropped silently, so connections time out.
     Silent,
+}
+
+/// What a node's firewall does with new connections to a closed port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall<'a> {
+    Rejects,
+    Drops,
+    /// It drops those from the nodes with these numbers, and admits all others.
+    DropsNodes(&'a [usize]),
 }
 
 impl Fleet {
@@ -101,6 +111,30 @@ impl Fleet {
     pub fn restore_route(&self, number: usize, network: &str) {
         let command = format!("route replace {network} via {OUTSIDE_ADDRESS}");
         self.node(number).namespace().ip(&command);
+    }
+
+    /// Closes `port` of node `number` to other machines. Established connections keep working.
+    pub fn close_port(&self, number: usize, port: u16, firewall: Firewall<'_>) {
+        let action = match firewall {
+            Firewall::Rejects => "reject with icmpx admin-prohibited".to_owned(),
+            Firewall::Drops => "drop".to_owned(),
+            Firewall::DropsNodes(numbers) => {
+                let sources = numbers.iter().map(|n| self.node(*n).address().to_string());
+                format!("ip saddr {{ {} }} drop", Vec::from_iter(sources).join(", "))
+            }
+        };
+        let rules = format!(
+            "table inet closed {{ chain input {{ type filter hook input priority 10; \
+             iifname eth0 tcp dport {port} tcp flags syn {action}; }}; }}"
+        );
+        let namespace = self.node(number).namespace();
+        namespace.output(Command::new("nft").arg(rules));
+    }
+
+    /// Undoes every [`Fleet::close_port`] of node `number`.
+    pub fn open_ports(&self, number: usize) {
+        let namespace = self.node(number).namespace();
+        namespace.output(Command::new("nft").arg("delete table inet closed"));
     }
 
     /// Creates a second machine with the same ID as node `number` and a valid certificate. Does not start its agent.

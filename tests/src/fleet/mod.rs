@@ -26,7 +26,7 @@ use crate::scratch::ScratchDir;
 use crate::spec;
 
 pub use builder::{FleetBuilder, RootCa};
-pub use faults::RouteLoss;
+pub use faults::{Firewall, RouteLoss};
 pub use rate_limit::ServedCounts;
 pub(crate) use state::leadership;
 

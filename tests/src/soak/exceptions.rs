@@ -39,7 +39,7 @@ impl Exception {
         let (event, seconds, since) = match self {
             Self::NodeStops => ("A node's machine or HAProxy stops", 10, Since::Start),
             Self::NodeStalls => (
-                "A node's HAProxy hangs, or cannot reach any server",
+                "A node's HAProxy hangs, cannot reach any server, or has a port closed by a firewall",
                 20,
                 Since::Start,
             ),

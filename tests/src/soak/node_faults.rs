@@ -16,7 +16,7 @@ use super::specs::LOCAL_CERTIFICATE;
 use super::world::World;
 use crate::deadline::sleep;
 use crate::fault::{self, Corruption, Direction, Fault};
-use crate::fleet::RouteLoss;
+use crate::fleet::{Firewall, RouteLoss};
 
 const DAY_SECS: i64 = 86_400;
 
@@ -102,6 +102,7 @@ pub enum NodeFault {
     },
     MissingFile,
     LostRoute(RouteLoss),
+    ClosedPort(u16, Firewall<'static>),
     /// All nodes but the holder of the VIP lose their route, whatever the target is.
     StandbysLoseRoute,
     KilledHaproxy,
@@ -200,6 +201,8 @@ impl NodeFault {
             (2, Self::BrokenDisk { restarts: flag }),
             (3, Self::MissingFile),
             (3, Self::LostRoute(RouteLoss::Unreachable)),
+            (2, Self::ClosedPort(80, Firewall::Rejects)),
+            (1, Self::ClosedPort(443, Firewall::Drops)),
             (4, Self::KilledHaproxy),
             (1, Self::SuspendedHaproxy),
             (3, Self::HangDuringReload),
@@ -232,7 +235,10 @@ impl NodeFault {
             | Self::ClockSkew { .. } => Part::Agent,
             Self::KilledHaproxy | Self::SuspendedHaproxy | Self::HangDuringReload => Part::Haproxy,
             Self::FullDisk | Self::UnwritableDisk => Part::Disk,
-            Self::MissingFile | Self::LostRoute(_) | Self::StandbysLoseRoute => Part::Environment,
+            Self::MissingFile
+            | Self::LostRoute(_)
+            | Self::ClosedPort(..)
+            | Self::StandbysLoseRoute => Part::Environment,
             Self::PowerLoss | Self::LateReturn | Self::SitePowerLoss { .. } => Part::Power,
             Self::Partition {
                 forces_writes: true,
@@ -250,6 +256,13 @@ impl NodeFault {
         let disrupts_both = self.exception().is_some() && other.exception().is_some();
         if disrupts_both && [self, other].contains(&Self::StandbysLoseRoute) {
             // No node might be left to serve.
+            return false;
+        }
+        // Agents that all restart forget which ports have been reachable.
+        let restarts_all = |fault| is_site(fault) || matches!(fault, Self::RestartedAgents { .. });
+        let closes_port = |fault| matches!(fault, Self::ClosedPort(..));
+        if [self, other].into_iter().any(restarts_all) && [self, other].into_iter().any(closes_port)
+        {
             return false;
         }
         match (self.part(), other.part()) {
@@ -299,6 +312,7 @@ impl NodeFault {
     pub(super) fn exception(self) -> Option<Exception> {
         match self {
             Self::LostRoute(_)
+            | Self::ClosedPort(..)
             | Self::StandbysLoseRoute
             | Self::SuspendedHaproxy
             | Self::HangDuringReload => Some(Exception::NodeStalls),
@@ -481,6 +495,11 @@ impl NodeFault {
                     RouteLoss::Unreachable,
                 ))
             }
+            Self::ClosedPort(port, firewall) => Box::new(fault::ClosedPort {
+                node,
+                port,
+                firewall,
+            }),
             Self::KilledHaproxy => Box::new(fault::KilledHaproxy::new(node)),
             Self::SuspendedHaproxy => Box::new(fault::SuspendedHaproxy::new(node)),
             Self::HangDuringReload => Box::new(fault::HangDuringReload::new(node)),
