@@ -118,7 +118,7 @@ pub(crate) struct QuorumContext {
     /// The leader must have been in contact with a quorum at or after this time. For a DNS change, the time is the
     /// start of the leader's term. For an Elastic IP move, it is the start of the current round.
     pub(crate) since: Millis,
-    /// The number of fleet members that the leader knows.
+    /// The number of voters. While they change, this is the smaller number, because the change may end at any time.
     pub(crate) members: usize,
 }
 

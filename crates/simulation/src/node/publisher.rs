@@ -9,7 +9,7 @@
 //!
 //! The `injector` can plant a deliberate bug, to test that the simulation finds the bug. Normally it changes nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::leadership::Role;
 use hafleet_cluster::machines::{PeerCallError, TermVote, is_far_above, write};
@@ -281,9 +281,12 @@ impl NodeProcess {
 
     /// Returns data for the invariant checker, which verifies that this leader could have had a quorum after `since`.
     fn quorum_context(&self, since: Millis) -> QuorumContext {
+        let lists = self.view.voting.roll.voters.lists();
         QuorumContext {
             since,
-            members: self.view.known_count(),
+            members: lists
+                .map(BTreeMap::len)
+                .fold(self.view.known_count(), usize::min),
         }
     }
 }
