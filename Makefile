@@ -77,7 +77,7 @@ build-tests: test-deps build-without-ec2 ## build the tests and the binaries tha
 test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fuzz, simulate, simulate-mutations and test-long (1 to 2 hours)
 
 .PHONY: test-long
-test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
+test-long: test-deps build $(TOOLS)/roots/maintenance/.complete ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
 	@scripts/install-missing $(EXAMPLE_PROGRAMS)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
@@ -85,6 +85,10 @@ test-long: test-deps build ## run the fault, attack and alert tests with realist
 	$(CARGO) nextest run --profile long --cargo-profile fast --run-ignored all -p hafleet-in-process-cluster
 	$(MAKE) test-rollouts
 	@$(RECORD_PASS)
+
+$(TOOLS)/roots/maintenance/.complete: scripts/install-maintenance-root
+	@$(MAKE) --no-print-directory haproxy-versions VERSIONS=3.4
+	@PATH="$$PATH:/usr/sbin" $< $(dir $@) $(TOOLS)/haproxy/3.4
 
 .PHONY: test-rollouts
 test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=… includes an agent from that Git revision

@@ -65,6 +65,7 @@ mod lb_agent;
 mod listing;
 mod longevity;
 mod maintenance;
+mod maintenance_night;
 mod manual_examples;
 mod masked_failures;
 mod members;

@@ -2,7 +2,7 @@
 //! symlink in place of the binary.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -15,6 +15,38 @@ use crate::site::{AGENT_UNIT, AgentUnit};
 /// # Panics
 /// Panics if the package cannot be built.
 pub fn build_deb(directory: &Path, version: u32, program: &Path) {
+    let unit = AgentUnit::new(&std::collections::BTreeMap::new());
+    build_with(
+        directory,
+        version,
+        program,
+        &[(format!("units/{AGENT_UNIT}"), unit.text().to_owned())],
+    );
+}
+
+/// Like [`build_deb`], but for a complete Debian system, and with all units and the needrestart override.
+pub fn build_deb_for_debian(directory: &Path, version: u32, program: &Path) {
+    let files = [
+        ("systemd/hafleet.service", "usr/lib/systemd/system"),
+        ("systemd/hafleet-vrrp.service", "usr/lib/systemd/system"),
+        ("systemd/hafleet-vrrp.path", "usr/lib/systemd/system"),
+        ("systemd/hafleet-drain.service", "usr/lib/systemd/system"),
+        ("systemd/hafleet-drain", "usr/lib/hafleet"),
+        ("needrestart/hafleet.conf", "etc/needrestart/conf.d"),
+    ];
+    let files = files.map(|(source, target)| {
+        let text = fs::read_to_string(repository_root().join("deploy").join(source));
+        let name = source.rsplit('/').next().unwrap_or(source);
+        (
+            format!("{target}/{name}"),
+            text.expect("deployment file should be readable"),
+        )
+    });
+    build_with(directory, version, program, &files);
+}
+
+/// Builds the package with further `files`, each a path and a text that is written for an installation in `/usr/local`.
+fn build_with(directory: &Path, version: u32, program: &Path, files: &[(String, String)]) {
     let binary_name = format!("hafleet-{version}");
     fs::copy(program, directory.join(&binary_name)).expect("binary should be copied");
     let root = directory.join(format!("package-{version}"));
@@ -29,10 +61,13 @@ pub fn build_deb(directory: &Path, version: u32, program: &Path) {
         staged_path("usr/bin/hafleet"),
     )
     .expect("symlink should be created");
-    let unit = AgentUnit::new(&std::collections::BTreeMap::new());
-    let unit = unit.text().replace("/usr/local/bin/", "/usr/bin/");
-    fs::write(staged_path(&format!("units/{AGENT_UNIT}")), unit)
-        .expect("unit file should be writable");
+    for (path, text) in files {
+        let path = staged_path(path);
+        fs::write(&path, text.replace("/usr/local/", "/usr/")).expect("file should be writable");
+        let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))
+            .expect("file mode should be settable");
+    }
 
     let source = repository_root().join("deploy/debian");
     let users = staged_path("usr/lib/sysusers.d/hafleet.conf");

@@ -201,6 +201,27 @@ impl Site {
         number: u8,
         services: &[ServiceUnit<'_>],
     ) -> Option<SiteMachine> {
+        self.boot_machine(number, |namespace, directory| {
+            let (etc, units) = (directory.join("files/etc"), directory.join("files/units"));
+            fs::create_dir_all(&units).expect("directory should be accessible");
+            write_services(services, &units, &etc);
+            Systemd::boot(namespace, directory)
+        })
+    }
+
+    /// Boots the machine `lb<number>` from the Debian system in `root`. It keeps the files of its previous boot, and
+    /// needs [`Self::shared_dir`].
+    pub fn boot_debian(&self, number: u8, root: &Path) -> Option<SiteMachine> {
+        self.boot_machine(number, |namespace, directory| {
+            Systemd::boot_debian(namespace, directory, root)
+        })
+    }
+
+    fn boot_machine(
+        &self,
+        number: u8,
+        boot: impl FnOnce(&Namespace, &Path) -> Option<Systemd>,
+    ) -> Option<SiteMachine> {
         let address_of = |number: u8| address_in(self.subnet, 10 + number);
         let (name, machine_address) = (host_name(number), address_of(number));
         let namespace = Namespace::new(&name);
@@ -215,9 +236,8 @@ impl Site {
             "eth0",
         ]);
         let directory = self.scratch.directory(&name);
-        let (etc, units) = (directory.join("files/etc"), directory.join("files/units"));
+        let etc = directory.join("files/etc");
         fs::create_dir_all(&etc).expect("directory should be accessible");
-        fs::create_dir_all(&units).expect("directory should be accessible");
         // Machines are numbered from 1 to 9. List them all in `/etc/hosts`, including those that boot later.
         let hosts: String = (1..=9)
             .map(|number| format!("{} {}\n", address_of(number), host_name(number)))
@@ -225,8 +245,7 @@ impl Site {
         fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))
             .expect("file should be writable");
         fs::write(etc.join("hostname"), format!("{name}\n")).expect("file should be writable");
-        write_services(services, &units, &etc);
-        let systemd = Systemd::boot(&namespace, &directory)?;
+        let systemd = boot(&namespace, &directory)?;
         systemd.run("hostname", &[&name]);
         Some(SiteMachine {
             systemd,

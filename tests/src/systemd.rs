@@ -1,7 +1,7 @@
 //! Runs a real systemd as PID 1 of a *machine*: a lightweight container in the network namespace of a test node.
 //!
 //! The machine's root file system is an overlay on the host's root. The machine therefore has the host's programs, and
-//! writes to the overlay never reach the host.
+//! writes to the overlay never reach the host. A machine can also boot a complete Debian system of its own.
 
 use std::fs;
 use std::io::Write as _;
@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::deadline::{poll_delay, wait_for};
+use crate::deadline::{poll_delay, wait_for, wait_until};
 use crate::fleet::FLEET_TIMEOUT;
 use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
@@ -17,6 +17,7 @@ use crate::process::Process;
 use crate::scratch::{is_leftover, process_prefix};
 
 const BOOT_SCRIPT: &str = include_str!("systemd.sh");
+const DEBIAN_BOOT_SCRIPT: &str = include_str!("debian.sh");
 const SYSTEMD: &str = "/lib/systemd/systemd";
 /// The standard targets that packaged units depend on.
 const TARGETS: [&str; 4] = ["basic", "sysinit", "shutdown", "multi-user"];
@@ -43,7 +44,23 @@ impl Systemd {
     /// # Panics
     /// Panics if systemd starts but does not finish booting.
     pub fn boot(namespace: &Namespace, directory: &Path) -> Option<Self> {
-        match Self::try_boot(namespace, directory) {
+        write_targets(&directory.join("files/units"));
+        Self::boot_or_skip(namespace, directory, BOOT_SCRIPT, &hafleet_binary())
+    }
+
+    /// Like [`Self::boot`], but boots the Debian system in `root` with all of its units. The machine's changes are stored
+    /// in `<directory>/files`, so a later boot sees them.
+    pub fn boot_debian(namespace: &Namespace, directory: &Path, root: &Path) -> Option<Self> {
+        Self::boot_or_skip(namespace, directory, DEBIAN_BOOT_SCRIPT, root)
+    }
+
+    fn boot_or_skip(
+        namespace: &Namespace,
+        directory: &Path,
+        script: &str,
+        argument: &Path,
+    ) -> Option<Self> {
+        match Self::try_boot(namespace, directory, script, argument) {
             Ok(booted) => Some(booted),
             Err(reason) => {
                 eprintln!("skipped: this host cannot boot systemd in namespaces: {reason}");
@@ -52,7 +69,12 @@ impl Systemd {
         }
     }
 
-    fn try_boot(namespace: &Namespace, directory: &Path) -> Result<Self, String> {
+    fn try_boot(
+        namespace: &Namespace,
+        directory: &Path,
+        script_text: &str,
+        argument: &Path,
+    ) -> Result<Self, String> {
         if !Path::new(SYSTEMD).exists() {
             return Err(format!("{SYSTEMD} is not installed"));
         }
@@ -62,9 +84,8 @@ impl Systemd {
         let cgroup = hierarchy.join(format!("{}-{}", process_prefix(), namespace.name()));
         fs::create_dir(&cgroup).map_err(|error| format!("{}: {error}", cgroup.display()))?;
 
-        write_targets(&directory.join("files/units"));
         let script = directory.join("boot.sh");
-        fs::write(&script, BOOT_SCRIPT).expect("boot script should be writable");
+        fs::write(&script, script_text).expect("boot script should be writable");
         let log = directory.join("boot.log");
         let log_file = fs::File::create(&log).expect("log file should be writable");
 
@@ -77,7 +98,7 @@ impl Systemd {
                  sh \"$@\"",
             )
             .arg(&cgroup)
-            .args([&script, directory, &hafleet_binary()])
+            .args([&script, directory, argument])
             .stdin(Stdio::null())
             .stdout(log_file.try_clone().expect("log file should be writable"))
             .stderr(log_file);
@@ -94,7 +115,14 @@ impl Systemd {
             let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
             match state == "running" {
                 true => Ok(Ok(init)),
-                false => Err(format!("{state}: {}", read_log(&log))),
+                false => {
+                    let units = run_in_machine(&init, "systemctl", &["--state=failed,activating"]);
+                    Err(format!(
+                        "{state}: {}{}",
+                        read_log(&log),
+                        String::from_utf8_lossy(&units.stdout)
+                    ))
+                }
             }
         });
         match boot_result {
@@ -109,6 +137,15 @@ impl Systemd {
                 Err(reason)
             }
         }
+    }
+
+    /// Stops all units as for a reboot, and waits until systemd has exited.
+    pub fn shut_down(&self) {
+        // The shutdown may kill the command itself.
+        let _ = self.systemctl(&["reboot"]);
+        wait_until("the machine shuts down", FLEET_TIMEOUT, || {
+            Process::find(self.init.pid).is_none()
+        });
     }
 
     pub fn systemctl(&self, arguments: &[&str]) -> Output {
