@@ -10,7 +10,7 @@ use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{FaultRunner, Fleet, disk, wait_for};
 
-use crate::EXIT_REFUSED;
+use crate::{EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
     Box::new(fault)
@@ -68,7 +68,7 @@ fn pause_and_resume_fail_if_no_quorum_stores_them() {
     disk::abort_file_system(&fleet.node(fleet.wait_follower()).settings().data_dir());
     for command in ["pause", "resume"] {
         let output = client.run(&["rollout", command]);
-        output.expect_failure(EXIT_REFUSED, &["can still take effect"]);
+        output.expect_failure(EXIT_OUTCOME_UNKNOWN, &["can still take effect"]);
     }
 }
 

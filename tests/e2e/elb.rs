@@ -19,7 +19,7 @@ use hafleet_tests::{Fleet, disk, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::writes::slow_down_gossip;
-use crate::{ANSWER_NO, EXIT_REFUSED};
+use crate::{ANSWER_NO, EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
 fn start_fleet() -> Fleet {
     Fleet::builder().settings(elb::enable_listener).start()
@@ -218,7 +218,7 @@ fn key_removal_without_a_quorum_fails() {
     for _ in 0..2 {
         let output = fleet.client_for(leader).run(&["elb", "key", "remove", &id]);
         assert!(output.stderr.contains("no quorum"), "{output}");
-        output.expect_code(EXIT_REFUSED);
+        output.expect_code(EXIT_OUTCOME_UNKNOWN);
     }
 }
 

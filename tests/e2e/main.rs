@@ -129,6 +129,8 @@ const EXIT_REFUSED: i32 = 3;
 const EXIT_TIMED_OUT: i32 = 4;
 /// An unreachable agent or service has the same status as a timeout.
 const EXIT_UNREACHABLE: i32 = EXIT_TIMED_OUT;
+/// The status of a write that may or may not take effect.
+const EXIT_OUTCOME_UNKNOWN: i32 = EXIT_TIMED_OUT;
 /// The status of `plan --exit-code` if applying the spec would change something.
 const EXIT_HAS_CHANGES: i32 = 5;
 

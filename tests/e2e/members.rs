@@ -17,7 +17,7 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
-use crate::{EXIT_INVALID, EXIT_REFUSED};
+use crate::{EXIT_INVALID, EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
 fn node_id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
@@ -264,10 +264,10 @@ fn partitioned_nodes_reunite_after_forgetting_each_other() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // The follower rejects this write if it has just promised to follow a different leader. The command then reports a
-    // missing quorum, but the leader still stores the dismissal and replicates it later.
+    // The follower rejects this write if it has just promised to follow a different leader. The command then reports an
+    // unknown outcome, but the leader still stores the dismissal and replicates it later.
     assert!(
-        matches!(dismissed.code, Some(0 | EXIT_REFUSED)),
+        matches!(dismissed.code, Some(0 | EXIT_OUTCOME_UNKNOWN)),
         "{dismissed}"
     );
     for number in [1, 2] {

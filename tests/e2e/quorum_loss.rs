@@ -4,7 +4,7 @@ use hafleet_api::v1;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{Fleet, wait_for};
 
-use crate::EXIT_REFUSED;
+use crate::{EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
@@ -70,7 +70,7 @@ fn minority_rejects_writes_unless_forced() {
     // Reapplying the forced spec without the flag fails, because no quorum has stored that spec.
     client
         .apply(&fleet.spec("forced"), &[])
-        .expect_failure(EXIT_REFUSED, &["stored by 1 of 3"]);
+        .expect_failure(EXIT_OUTCOME_UNKNOWN, &["stored by 1 of 3"]);
 
     fleet.heal(isolated);
     fleet.wait_formed();

@@ -11,7 +11,7 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::{Fleet, repeat_for, wait_until};
 
-use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
+use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
 /// Returns the spec's history, newest first.
 fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
@@ -136,7 +136,7 @@ fn isolated_leader_does_not_confirm_its_outdated_spec() {
     let client = fleet.client_for(isolated);
     client
         .apply(&fleet.spec("first"), &[])
-        .expect_code(EXIT_REFUSED);
+        .expect_code(EXIT_OUTCOME_UNKNOWN);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn rollout_that_only_the_leader_stores_is_not_a_success() {
     // The second attempt finds the rollout in progress.
     for _ in 0..2 {
         let client = fleet.client_for(leader);
-        client.apply(&spec, &[]).expect_code(EXIT_REFUSED);
+        client.apply(&spec, &[]).expect_code(EXIT_OUTCOME_UNKNOWN);
     }
 }
 
@@ -164,7 +164,7 @@ fn canary_that_only_the_leader_stores_is_not_a_success() {
         .client_for(leader)
         .apply(&fleet.spec("second"), &[&canary]);
     assert!(output.stderr.contains("no quorum"), "{output}");
-    output.expect_code(EXIT_REFUSED);
+    output.expect_code(EXIT_OUTCOME_UNKNOWN);
 }
 
 #[test]

@@ -11,6 +11,9 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// The domain of all `google.rpc.ErrorInfo` details.
 const DOMAIN: &str = "hafleet";
 
+/// The words by which clients recognise a write with an unknown outcome. Released agents send them too.
+const MAY_TAKE_EFFECT: &str = "can still take effect";
+
 /// The error of an RPC. Nothing was changed unless the message says otherwise.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Failure {
@@ -195,8 +198,8 @@ pub enum Failure {
     #[error("the request was not executed: {reason}; try again in a few seconds")]
     NoLeader { reason: String },
     #[error(
-        "stored by {stored} of {known} known nodes only (no quorum): the change is not undone and can still take \
-         effect, but may be lost if the other nodes accept another write first; see `hafleet status`"
+        "stored by {stored} of {known} known nodes only (no quorum): the change is not undone and {MAY_TAKE_EFFECT}, \
+         but may be lost if the other nodes accept another write first; see `hafleet status`"
     )]
     NotCommitted { stored: usize, known: u32 },
     #[error("{0}")]
@@ -225,6 +228,20 @@ impl Failure {
             known => format!("; backends with sources: {}", known.join(", ")),
         };
         Self::invalid("backend", format!("{backend:?} has no sources{others}"))
+    }
+
+    /// Adds to a [`Failure::NoQuorum`] that a rollout's candidate already has the change, which a promotion would apply.
+    #[must_use]
+    pub fn after_candidate_edit(self) -> Self {
+        if !matches!(self, Self::NoQuorum { .. }) {
+            return self;
+        }
+        let message =
+            format!("{self}. The rollout's candidate has the change, so it {MAY_TAKE_EFFECT}");
+        let status = Status::from(self);
+        let details = status.details().to_vec().into();
+        let status = Status::with_details(status.code(), message, details);
+        Self::Remote(Box::new(status))
     }
 
     /// Returns whether a concurrent write came first, on this node or on the node that handled the call.
@@ -429,6 +446,16 @@ pub fn is_temporary_precondition(status: &Status) -> bool {
     reasons.into_iter().any(|reason| has_reason(status, reason))
 }
 
+pub fn is_no_quorum(status: &Status) -> bool {
+    has_reason(status, reason::NO_MAJORITY)
+}
+
+/// Returns whether the failed write may take effect nevertheless; see [`Failure::NotCommitted`] and
+/// [`Failure::after_candidate_edit`]. Only the message distinguishes such a status from a rejection.
+pub fn may_take_effect(status: &Status) -> bool {
+    status.code() == Code::FailedPrecondition && status.message().contains(MAY_TAKE_EFFECT)
+}
+
 pub fn is_certificate_in_use(status: &Status) -> bool {
     has_reason(status, reason::CERTIFICATE_IN_USE)
 }
@@ -490,6 +517,19 @@ mod tests {
         let status = Status::from(Failure::InvalidSpec(Diagnostics(sent.clone())));
         assert_eq!(status.code(), Code::InvalidArgument);
         assert_eq!(diagnostics(&status), sent);
+    }
+
+    #[test]
+    fn missing_quorum_is_an_unknown_outcome_only_after_a_candidate_edit() {
+        let no_quorum = Failure::NoQuorum {
+            live: 1,
+            known: 3,
+            needed: 2,
+            missing: Vec::new(),
+        };
+        assert!(!may_take_effect(&no_quorum.clone().into()));
+        let status = Status::from(no_quorum.after_candidate_edit());
+        assert!(may_take_effect(&status) && is_no_quorum(&status));
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl Cli {
 
 const EXIT_STATUS: &str = "\
 Exit status: 0 success, 1 failure, 2 usage error or invalid file, 3 rejected (revision conflict, no quorum), \
-4 unreachable or timed out. `check` and `query` use their own exit statuses, for monitoring systems.";
+4 unreachable, timed out or outcome unknown. `check` and `query` use their own exit statuses, for monitoring systems.";
 
 /// The top-level commands.
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use hafleet_api::failure::diagnostics;
+use hafleet_api::failure::{diagnostics, may_take_effect};
 use tonic::{Code, Status};
 
 /// The exit status of a failed command, as documented in `hafleet --help`.
@@ -13,9 +13,9 @@ pub(crate) enum Exit {
     Failed = 1,
     /// A usage error or an invalid file.
     Invalid = 2,
-    /// The request was rejected: revision conflict, no quorum, or permission denied.
+    /// The request was rejected and will not take effect: revision conflict, no quorum, or permission denied.
     Refused = 3,
-    /// No agent was reachable, or the operation timed out.
+    /// No agent was reachable, the operation timed out, or the outcome of a write is unknown.
     Unreachable = 4,
 }
 
@@ -41,6 +41,20 @@ impl Failure {
 
     pub(crate) fn invalid(message: impl fmt::Display) -> Self {
         Self::new(Exit::Invalid, message)
+    }
+
+    /// Turns a rejection into an unknown outcome, because an earlier step or attempt may have taken effect.
+    pub(crate) fn after_possible_write(self) -> Self {
+        match self.exit {
+            Exit::Refused => Self::new(
+                Exit::Unreachable,
+                format_args!(
+                    "{self}
+an earlier write of this command may still take effect"
+                ),
+            ),
+            _ => self,
+        }
     }
 }
 
@@ -83,6 +97,7 @@ impl From<&Status> for Failure {
             return failure;
         }
         let mut exit = match status.code() {
+            _ if may_take_effect(status) => Exit::Unreachable,
             Code::InvalidArgument => Exit::Invalid,
             Code::Aborted
             | Code::FailedPrecondition
@@ -158,6 +173,20 @@ mod tests {
             assert_eq!(failure.to_string(), expected);
             assert_eq!(failure.exit, Exit::Invalid);
         }
+    }
+
+    #[test]
+    fn only_a_write_that_cannot_take_effect_is_a_rejection() {
+        let (stored, known) = (1, 3);
+        let uncommitted = Status::from(hafleet_api::Failure::NotCommitted { stored, known });
+        assert_eq!(uncommitted.code(), Code::FailedPrecondition);
+        assert_eq!(Failure::from(uncommitted).exit, Exit::Unreachable);
+
+        let rejected = Failure::from(hafleet_api::Failure::OnHold);
+        assert_eq!(rejected.exit, Exit::Refused);
+        assert_eq!(rejected.after_possible_write().exit, Exit::Unreachable);
+        let invalid = Failure::invalid("no such server");
+        assert_eq!(invalid.after_possible_write().exit, Exit::Invalid);
     }
 
     #[test]

@@ -205,7 +205,11 @@ impl SpecWriter {
             };
             let written = self
                 .write_spec(request, &candidate_effect, &intent, &mut spec.warnings)
-                .await?;
+                .await
+                .map_err(|failure| match candidate_effect {
+                    CandidateEffect::Continues => failure.after_candidate_edit(),
+                    CandidateEffect::None | CandidateEffect::Ends(_) => failure,
+                })?;
             // 4a. If step 1 could not apply the change to the candidate, the rollout ends. Record that.
             if let CandidateEffect::Ends(ending) = candidate_effect {
                 spec.warnings.push(self.end_canary(ending, author).await);

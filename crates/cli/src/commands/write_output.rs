@@ -100,7 +100,7 @@ mod tests {
     fn uncommitted_write_is_reported_as_possibly_effective() {
         let is_forced = false;
         let failure = check_commit(&v1::WriteSpecResponse::default(), is_forced).unwrap_err();
-        assert_eq!(failure.exit, Exit::Refused);
+        assert_eq!(failure.exit, Exit::Unreachable);
         let message = failure.to_string();
         assert!(message.contains("can still take effect"), "{message}");
     }

@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use hafleet_api::failure::is_no_quorum;
 use hafleet_api::relay::RESTORE_TIMEOUT;
 use hafleet_api::{WriteResponse as _, v1};
 use hafleet_model::backup::Backup;
@@ -142,7 +143,13 @@ async fn restore(
         take_over: args.take_over,
     });
     let progress = Progress::start("restoring the backup");
-    let response = into_message(client.admin.restore_backup(request).await)?;
+    let response = match client.admin.restore_backup(request).await {
+        // A restore is several writes, and the quorum may have been lost between them.
+        Err(status) if is_no_quorum(&status) => {
+            return Err(Failure::from(status).after_possible_write());
+        }
+        result => into_message(result)?,
+    };
     drop(progress);
     let written = response.spec.clone().unwrap_or_default();
     for warning in &written.warnings {

@@ -184,7 +184,7 @@ impl PkiClient {
         }
         let message =
             "the leader has not confirmed this node's intermediate CA; run the command again";
-        Err(Failure::new(Exit::Refused, message))
+        Err(Failure::new(Exit::Unreachable, message))
     }
 
     async fn nodes(&mut self) -> Result<Vec<v1::NodeStatus>, Failure> {

@@ -110,11 +110,14 @@ impl<'a> FleetClient<'a> {
     /// Sets a server's state, retrying while the fleet is unreachable. Fails unless a quorum stores the override.
     pub(super) async fn set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
+        let mut is_retry = false;
         loop {
             match self.try_set_state(server, state).await {
                 Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {
+                    is_retry = true;
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
+                Err(failure) if is_retry => return Err(failure.after_possible_write()),
                 result => return result,
             }
         }
