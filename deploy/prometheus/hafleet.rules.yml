@@ -184,7 +184,7 @@ groups:
         for: 1m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: spec {{ $labels.subject }} lost in a conflict"
+          summary: "Fleet {{ $labels.fleet }}: revision {{ $labels.subject }} lost in a conflict"
           runbook: *explain
       - alert: HafleetDrainForgotten
         expr: hafleet:problem{id="drain-forgotten"}

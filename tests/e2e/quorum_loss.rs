@@ -6,6 +6,8 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::{EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED};
 
+const DISMISS_BLOCKS: &str = "spec conflicts dismiss --all --document blocks";
+
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
@@ -145,4 +147,44 @@ fn cold_start_serves_the_last_acknowledged_spec_without_peers() {
     let third = apply_with_retry(&fleet, &[1], &fleet.spec("third"));
     fleet.wait_converged(&third);
     fleet.wait_served("third");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lost_blocks_are_reported_until_dismissed() {
+    let (fleet, _) = Fleet::start_serving();
+    let isolated = fleet.wait_follower();
+    let connected = fleet.all_except(&[isolated])[0];
+    fleet.partition(isolated);
+    fleet.wait_leader_among(&[isolated]);
+    // Either side's two revisions may lose.
+    for (number, host) in [(isolated, 1), (isolated, 2), (connected, 3), (connected, 4)] {
+        let address = format!("198.51.100.{host}");
+        let block = ["block", "add", &address, "--force-without-majority"];
+        fleet.client_for(number).run_until_success(&block);
+    }
+    fleet.heal(isolated);
+
+    let conflict_on = |number| {
+        let problems = fleet.status_of(number).expect("a status").problems;
+        let mut problems = problems.into_iter();
+        problems.find(|problem| problem.id == "conflict")
+    };
+    for number in fleet.node_numbers() {
+        let problem = wait_for("the lost blocks are reported", FLEET_TIMEOUT, || {
+            conflict_on(number).ok_or("no conflict")
+        });
+        assert!(problem.subject.starts_with("blocks "), "{problem:?}");
+        assert!(problem.next_step.contains(DISMISS_BLOCKS), "{problem:?}");
+    }
+    let listed = fleet.client().run(&["block", "list"]).expect_code(0);
+    assert!(listed.stdout.contains("must be repeated"), "{listed}");
+
+    let dismiss: Vec<_> = DISMISS_BLOCKS.split(' ').collect();
+    wait_for("the conflicts are dismissed", FLEET_TIMEOUT, || {
+        let output = fleet.client().run(&dismiss);
+        let mut remaining = fleet.node_numbers().into_iter().filter_map(conflict_on);
+        let is_dismissed = output.code == Some(0) && remaining.next().is_none();
+        is_dismissed.then_some(()).ok_or(output)
+    });
 }

@@ -12,7 +12,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tonic::Response;
 
-use crate::deadline::poll_delay;
+use crate::deadline::{poll_delay, wait_for};
+use crate::fleet::FLEET_TIMEOUT;
 use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
 use crate::request::runtime;
@@ -44,6 +45,17 @@ impl CliClient<'_> {
     /// Runs `hafleet` with `arguments`, the endpoints and the identity, and waits for it to exit.
     pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_with(arguments, |_| {})
+    }
+
+    /// Repeats the command until it succeeds, for example while the fleet elects a leader.
+    pub fn run_until_success(&self, arguments: &[&str]) -> CommandOutput {
+        wait_for("the command succeeds", FLEET_TIMEOUT, || {
+            let output = self.run(arguments);
+            match output.code {
+                Some(0) => Ok(output),
+                _ => Err(output),
+            }
+        })
     }
 
     /// Like [`Self::run`], but lets `adjust` modify the command first.

@@ -65,10 +65,11 @@ pub enum OverrideChange {
         /// The generation of the agent process that is leaving.
         generation: u64,
     },
-    /// Marks a conflict as resolved. `revision` is the revision that lost when the histories of the document forked.
+    /// Marks a conflict as resolved. `revision` is the revision that lost when the histories of the document forked,
+    /// or `None` for all such revisions.
     Dismiss {
         kind: DocumentKind,
-        revision: Revision,
+        revision: Option<Revision>,
     },
 }
 
@@ -178,19 +179,20 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        if matches!(kind, DocumentKind::Endpoints | DocumentKind::Blocks) {
+        if kind.is_observed() {
             return Err(Failure::invalid(
                 "document",
                 format!(
-                    "cannot dismiss conflicts of {kind}: only those of spec, overrides and secrets can be dismissed"
+                    "cannot dismiss conflicts of {kind}: only those of spec, overrides, secrets and blocks can be dismissed"
                 ),
             ));
         }
+        let revision = match request.all {
+            true => None,
+            false => Some(required("revision", &request.revision)?),
+        };
         Ok(Self {
-            change: OverrideChange::Dismiss {
-                kind,
-                revision: required("revision", &request.revision)?,
-            },
+            change: OverrideChange::Dismiss { kind, revision },
             intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
     }

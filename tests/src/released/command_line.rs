@@ -111,6 +111,7 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
         // Likewise, `FILE` is required without `--take-over`, and `NETWORK` without `--user-agent`.
         "restore" => vec!["<FILE>"],
         "block add" | "block remove" => vec!["<NETWORK>"],
+        "spec conflicts dismiss" => vec!["<REVISION>"],
         // Omit an optional `[COMMAND]`, because `collect_command_lines` visits each subcommand separately.
         _ => usage_tokens
             .filter(|token| !matches!(*token, "[OPTIONS]" | "[COMMAND]"))

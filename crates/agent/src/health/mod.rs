@@ -11,6 +11,7 @@ mod certificates;
 pub(crate) mod change_history;
 mod client_ports;
 mod conditions;
+mod conflicts;
 mod masked;
 mod overrides;
 mod problems;

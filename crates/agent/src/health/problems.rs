@@ -34,7 +34,7 @@ pub(crate) struct HealthSnapshot<'a> {
     /// Finds the last spec change that affected a backend. The arguments are the backend's name and the time at which
     /// the backend failed, in Unix milliseconds.
     pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<BackendChange>,
-    /// The spec revisions that lost when forked histories were merged, newest first.
+    /// The revisions that lost when forked histories were merged. Each document's newest comes first.
     pub(crate) conflicts: &'a [Header],
     pub(crate) vips: &'a [IpAddr],
     /// Whether the fleet has an intermediate CA to renew node certificates.
@@ -254,10 +254,10 @@ impl<'a> HealthSnapshot<'a> {
             self.too_old_problem()
                 .or_else(|| self.version_skew_problem()),
         );
-        problems.extend(
-            self.mixed_fleets_problem()
-                .or_else(|| self.conflict_problem()),
-        );
+        match self.mixed_fleets_problem() {
+            Some(problem) => problems.push(problem),
+            None => problems.extend(super::conflicts::detect_problems(self.conflicts)),
+        }
         problems
     }
 
@@ -403,26 +403,6 @@ impl<'a> HealthSnapshot<'a> {
                 .to_owned(),
             remedy: "correct `seeds` in agent.toml and restart that agent, or move a node with `hafleet init --join HOST`".to_owned(),
             ..problem("conflict", Level::Warning, symptom)
-        })
-    }
-
-    fn conflict_problem(&self) -> Option<Problem> {
-        let newest = self.conflicts.first()?;
-        let revision = newest.id.revision;
-        Some(Problem {
-            subject: revision.to_string(),
-            since: timestamp_from_ms(newest.written_at_ms),
-            cause: format!("By {}: {}", newest.author, truncate_text(&newest.comment)),
-            remedy: format!(
-                "hafleet spec diff {revision}, then `spec rollback` or `spec conflicts dismiss`"
-            ),
-            ..problem(
-                "conflict",
-                Level::Warning,
-                format!(
-                    "Spec {revision} was superseded by a conflicting spec after a network partition"
-                ),
-            )
         })
     }
 }

@@ -204,6 +204,7 @@ impl StatusSource {
         {
             vips.extend(loaded.spec.virtual_routers().map(|(address, _)| address));
         }
+        let conflicts = DocumentKind::ALL.map(|kind| self.fleet.open_conflicts(kind));
         let mut problems = detect_problems(&HealthSnapshot {
             view,
             overrides: &self.fleet.overrides.unexpired(),
@@ -215,7 +216,7 @@ impl StatusSource {
                 backends.any(|backend| backend.name == name && backend.mode == Mode::Http)
             },
             find_change: &|backend, since_ms| self.history.change_before(backend, since_ms),
-            conflicts: &self.fleet.open_conflicts(DocumentKind::Spec),
+            conflicts: &conflicts.concat(),
             vips: &vips,
             has_intermediate_ca: self.intermediate_ca().is_some(),
             caller,

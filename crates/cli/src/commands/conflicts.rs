@@ -19,6 +19,7 @@ pub(crate) async fn run(
     let mut client = Client::connect(target).await?;
     let Some(ConflictsCommand::Dismiss {
         revision,
+        all,
         document,
         write,
     }) = command
@@ -31,12 +32,19 @@ pub(crate) async fn run(
     };
     let request = client.request(v1::DismissConflictRequest {
         document: document.to_string(),
-        revision: revision.to_string(),
+        revision: revision
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        all,
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
     let response = into_message(client.admin.dismiss_conflict(request).await)?;
-    let summary = format!("dismissed the conflict of revision {revision}");
+    let summary = match revision {
+        Some(revision) => format!("dismissed the conflict of revision {revision}"),
+        None => format!("dismissed all conflicts of the {document}"),
+    };
     report_override_write(&response, &summary, &write, printer)
 }
 

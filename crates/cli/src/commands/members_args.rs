@@ -71,9 +71,13 @@ pub(crate) enum ConflictsCommand {
     List,
     /// Dismiss a conflict, so that `status` no longer reports it
     Dismiss {
-        /// Revision, as listed by `spec conflicts` or `overrides`
-        revision: Revision,
-        /// Document with the conflict: spec, overrides or secrets
+        /// Revision, as listed by `spec conflicts`, `overrides list`, `certificate list` or `block list`
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        revision: Option<Revision>,
+        /// Dismiss all conflicts of the document
+        #[arg(long)]
+        all: bool,
+        /// Document with the conflict: spec, overrides, secrets or blocks
         #[arg(long, default_value = "spec", value_name = "DOCUMENT")]
         document: DocumentKind,
         #[command(flatten)]

@@ -153,22 +153,23 @@ impl WriteContext<'_> {
         Provenance::new(&self.intent.author, &self.intent.comment, self.now_ms, ttl)
     }
 
-    /// Dismisses every conflict of the document `kind` that has the number `revision`. There can be several such
-    /// conflicts. Returns `false` if all of them were already dismissed.
+    /// Dismisses every conflict of the document `kind` that has the number `revision`, or any number if that is `None`.
+    /// Several conflicts can share a number. Returns `false` if all of them were already dismissed.
     fn dismiss(
         &self,
         active: &mut Overrides,
         kind: DocumentKind,
-        revision: Revision,
+        revision: Option<Revision>,
         targets: &OverrideTargets,
     ) -> Result<bool, Failure> {
         let revision_ids: Vec<_> = targets
             .conflicts
             .iter()
-            .filter(|(conflict_kind, id)| *conflict_kind == kind && id.revision == revision)
+            .filter(|(conflict_kind, _)| *conflict_kind == kind)
             .map(|(_, id)| *id)
+            .filter(|id| revision.is_none_or(|revision| id.revision == revision))
             .collect();
-        if revision_ids.is_empty() {
+        if let Some(revision) = revision.filter(|_| revision_ids.is_empty()) {
             return Err(unknown_conflict(kind, revision, targets));
         }
         let mut has_new_dismissal = false;
@@ -376,9 +377,10 @@ fn revision_comment(write: &OverrideWrite) -> String {
         ),
         OverrideChange::Forget { node } => format!("forget {node}"),
         OverrideChange::Leave { node, .. } => format!("{node} leaves"),
-        OverrideChange::Dismiss { kind, revision } => {
-            format!("dismiss the conflict {kind} {revision}")
-        }
+        OverrideChange::Dismiss { kind, revision } => match revision {
+            Some(revision) => format!("dismiss the conflict {kind} {revision}"),
+            None => format!("dismiss all conflicts of the {kind}"),
+        },
     };
     match write.intent.comment.as_str() {
         "" => action,

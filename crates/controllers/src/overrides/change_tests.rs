@@ -125,9 +125,22 @@ fn last_live_node_cannot_leave() {
 }
 
 #[test]
+fn dismissing_all_conflicts_affects_one_document() {
+    let dismiss_all = |kind| {
+        let revision = None;
+        let write = request(OverrideChange::Dismiss { kind, revision }, "");
+        apply(&Overrides::default(), &write).unwrap()
+    };
+    let overrides = dismiss_all(DocumentKind::Spec).unwrap().overrides;
+    let dismissal = overrides.dismissal(DocumentKind::Spec, conflict_id());
+    assert!(dismissal.is_some());
+    assert!(dismiss_all(DocumentKind::Blocks).is_none());
+}
+
+#[test]
 fn dismiss_requires_conflict_and_is_idempotent() {
     let dismiss = |sequence| {
-        let revision = Revision::new(Term(3), sequence);
+        let revision = Some(Revision::new(Term(3), sequence));
         let kind = DocumentKind::Spec;
         request(OverrideChange::Dismiss { kind, revision }, "not needed")
     };

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_cluster::{Cluster, StoreError};
+use hafleet_identity::Role;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Document, DocumentKind, FleetName, Header, NodeId, Revision, with_causes};
@@ -132,11 +133,13 @@ impl Fleet {
         document.map(Arc::new).ok_or_else(unknown)
     }
 
-    /// Returns the conflicts of `kind` that no user has dismissed, newest first.
+    /// Returns the conflicts of `kind` that no user has dismissed, newest first. Omits the revisions that agents wrote
+    /// on their own, because agents repeat those writes.
     pub fn open_conflicts(&self, kind: DocumentKind) -> Vec<Header> {
         let overrides = self.overrides.newest().value;
         let conflicts = self.cluster.conflicts(kind);
         let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);
+        let conflicts = conflicts.filter(|header| !is_agent(&header.author));
         let conflicts = conflicts.filter(|header| overrides.dismissal(kind, header.id).is_none());
         conflicts.cloned().collect()
     }
@@ -156,4 +159,28 @@ impl Fleet {
 
 pub fn store_failure(error: &StoreError) -> Failure {
     Failure::Internal(with_causes(error))
+}
+
+/// Returns whether a revision's `author` is an agent, `node NODE` or `NODE (TASK)`, rather than a user, `NAME (ROLE)`.
+fn is_agent(author: &str) -> bool {
+    let labelled = author.strip_suffix(')');
+    match labelled.and_then(|author| author.rsplit_once(" (")) {
+        Some((_, label)) => label.parse::<Role>().is_err(),
+        None => author.starts_with("node "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agents_are_distinguished_from_users() {
+        for agent in ["lb1 (members)", "lb1 (sealing)", "node lb1"] {
+            assert!(is_agent(agent), "{agent}");
+        }
+        for user in ["ada (admin)", "node (operator)", "members (viewer)"] {
+            assert!(!is_agent(user), "{user}");
+        }
+    }
 }
