@@ -51,6 +51,7 @@ mod examples;
 mod exit_codes;
 mod faults_under_load;
 mod first_health_check;
+mod fleet_record;
 mod forced_reverts;
 mod forged_gossip;
 mod git_ci;

@@ -252,6 +252,10 @@ fn unit_runs_confines_and_restarts_the_agent() {
     }
 
     assert_renews_certificate(&fleet, &systemd);
+    let record = systemd.host_path("/var/lib/hafleet-id/fleet-id");
+    wait_until("the agent records its fleet ID", FLEET_TIMEOUT, || {
+        record.exists()
+    });
 
     let crashed_agent = wait_agent_process(&fleet);
     crashed_agent.kill();

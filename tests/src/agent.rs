@@ -93,6 +93,11 @@ impl AgentSettings {
         self.home.join("data")
     }
 
+    /// Returns the file in which the agent records its fleet ID.
+    pub fn fleet_record(&self) -> PathBuf {
+        self.home.join("data-id/fleet-id")
+    }
+
     /// Makes the agent and its HAProxy see `file` as `/etc/resolv.conf`. They then run in their own mount namespace, and
     /// do not see later mounts.
     pub fn use_resolv_conf(&mut self, file: &Path) {

@@ -38,6 +38,7 @@ pub use daemon::adopt::{
 };
 pub use daemon::check::check;
 pub use daemon::error::AgentError;
+pub use daemon::fleet_record::FleetRecord;
 pub use daemon::run::{run, run_vrrp, stop_haproxy};
 pub use daemon::standalone_marker::StandaloneMarker;
 pub use daemon::tasks::TaskFailure;

@@ -173,6 +173,10 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             let result = hafleet_agent::run_vrrp(&config).await;
             result.map_err(|error| Failure::new(Exit::Failed, error))
         }
+        Command::Agent(AgentArgs {
+            command: Some(AgentCommand::ForgetFleet(args)),
+            ..
+        }) => commands::forget_fleet::run(&args.config).await,
         Command::Demo(args) => Box::pin(demo::run(args, printer)).await,
         Command::Pki(command) => Box::pin(commands::pki::run(command, target, printer)).await,
         Command::Login(args) => Box::pin(commands::login::run(&args, target, printer)).await,

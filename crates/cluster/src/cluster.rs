@@ -416,6 +416,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the ID of this node's fleet, once a quorum is known to have stored it.
+    pub fn fleet_id(&self) -> Option<FleetId> {
+        self.shared.documents.fleet_id()
+    }
+
+    /// Drops the fleet ID, so that this node can found a fleet. Does nothing if the node has documents.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    pub async fn forget_fleet_id(&self) -> Result<(), StoreError> {
+        let documents = Arc::clone(&self.shared.documents);
+        let forget = offload(move || documents.follow_fleet_record(None));
+        forget.await.unwrap_or(Ok(()))
+    }
+
     /// Returns the locally stored headers of a document's history, newest first.
     pub fn history(&self, kind: DocumentKind) -> Result<Vec<Header>, StoreError> {
         self.shared.documents.history(kind)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hafleet_model::report::{InstanceName, NodeReport};
 use hafleet_model::spec::NodeAddress;
-use hafleet_model::{FleetName, NodeId};
+use hafleet_model::{FleetId, FleetName, NodeId};
 
 use crate::limits::MAX_BODY_LEN;
 
@@ -51,6 +51,9 @@ pub struct ClusterConfig {
     pub key_provider: Option<Arc<dyn KeyProvider>>,
     /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
+    /// The fleet ID that the agent has recorded outside the store. It decides whether a store without documents belongs
+    /// to an existing fleet.
+    pub recorded_fleet_id: Option<FleetId>,
     pub timing: Timing,
     /// How long a removed node is remembered. The same limit applies to the stored member list: at startup, a node
     /// treats that list as expired if the node has not seen any other member for this long.
@@ -83,6 +86,7 @@ impl ClusterConfig {
             sealing_key: None,
             key_provider: None,
             seeds: Vec::new(),
+            recorded_fleet_id: None,
             timing: Timing::default(),
             member_retention: MEMBER_RETENTION,
             history_limit: HISTORY_LIMIT,

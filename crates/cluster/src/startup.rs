@@ -108,6 +108,7 @@ impl Components {
         let node = config.node_id.clone();
         let history_limit = config.history_limit;
         let history_bytes = config.history_bytes;
+        let recorded_fleet_id = config.recorded_fleet_id;
         let task_store = Arc::clone(&store);
         let task_wake_driver = Arc::clone(&wake_driver);
         let load = offload(move || {
@@ -115,6 +116,7 @@ impl Components {
             let documents =
                 Documents::load(task_store, Clock::system(), history_limit, task_wake_driver)?;
             let documents = documents.with_history_bytes(history_bytes);
+            documents.follow_fleet_record(recorded_fleet_id)?;
             if let Err(error) = documents.enforce_size_limits() {
                 tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");
             }

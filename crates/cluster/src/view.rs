@@ -307,7 +307,21 @@ impl View {
                 });
             }
         }
+        if self.awaits_documents() {
+            absent.push(AbsentNode {
+                name: "the nodes with the fleet's data".to_owned(),
+                reason: "this node has none; if no node has it any more, run `hafleet agent forget-fleet` here".to_owned(),
+                last_seen_ago: None,
+            });
+        }
         absent
+    }
+
+    /// Returns whether this node belongs to a fleet, but knows no node that has its documents, as after a lost disk.
+    pub fn awaits_documents(&self) -> bool {
+        let local = self.local_member();
+        local.is_some_and(|local| local.report.fleet_id.is_some())
+            && (self.members.iter()).all(|member| member.report.stored_revisions.is_empty())
     }
 
     /// Returns the live members that report this revision as their newest of `kind`.

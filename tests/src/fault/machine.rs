@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use super::Fault;
 use crate::deadline::sleep;
 use crate::fault_runner::FaultRunner;
 use crate::fleet::{Firewall, Fleet, RouteLoss};
-use crate::vip::FREE_ADDRESSES;
 
 /// Cuts the power of machines. Their peers and clients receive no FIN or RST.
 #[derive(Debug)]
@@ -79,18 +77,9 @@ impl Fault for PowerLoss {
 /// Kills all processes of node `number`, and discards the state that a reboot loses. Returns whether the node ran
 /// `hafleet vrrp`.
 fn power_off(fleet: &Fleet, number: usize) -> bool {
-    let node = fleet.node(number);
-    let namespace = node.namespace();
-    let mut processes = namespace.processes().into_iter();
+    let mut processes = fleet.node(number).namespace().processes().into_iter();
     let ran_vrrp = processes.any(|process| process.arguments().iter().any(|word| word == "vrrp"));
-    node.kill_agent();
-    namespace.kill_processes();
-    for address in FREE_ADDRESSES {
-        namespace.ip(&format!("address flush to {address}"));
-    }
-    namespace.output(Command::new("nft").args(["flush", "ruleset"]));
-    // The runtime directory is a tmpfs on a real machine. It does not exist until the agent needs it.
-    let _ = fs::remove_dir_all(node.settings().home.join("run"));
+    fleet.power_off(number);
     ran_vrrp
 }
 

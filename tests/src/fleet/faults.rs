@@ -1,5 +1,6 @@
 //! Shorthands for injecting process and network faults into a fleet.
 
+use std::fs;
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -8,6 +9,7 @@ use super::{Fleet, OUTSIDE_ADDRESS};
 use crate::agent::AgentSettings;
 use crate::namespace::Namespace;
 use crate::node::Node;
+use crate::vip::FREE_ADDRESSES;
 
 /// A gateway that no machine has, and the MAC address that nodes are given for it.
 const DEAD_GATEWAY: (&str, &str) = ("10.77.0.254", "02:00:00:00:00:fe");
@@ -40,6 +42,65 @@ impl Fleet {
     pub fn restart_agent(&self, number: usize) {
         self.kill_agent(number);
         self.node(number).start_agent();
+    }
+
+    /// Kills all processes of node `number`, and discards the state that its machine keeps in memory.
+    pub fn power_off(&self, number: usize) {
+        let node = self.node(number);
+        let namespace = node.namespace();
+        node.kill_agent();
+        namespace.kill_processes();
+        for address in FREE_ADDRESSES {
+            namespace.ip(&format!("address flush to {address}"));
+        }
+        namespace.output(Command::new("nft").args(["flush", "ruleset"]));
+        // The runtime directory is a tmpfs on a real machine. It does not exist until the agent needs it.
+        let _ = fs::remove_dir_all(node.settings().home.join("run"));
+    }
+
+    /// Powers off node `number`, and removes its data directory. The record of its fleet ID remains.
+    pub fn lose_data(&self, number: usize) {
+        self.power_off(number);
+        let data_dir = self.node(number).settings().data_dir();
+        fs::remove_dir_all(data_dir).expect("data directory should be removable");
+    }
+
+    /// Like [`Fleet::lose_data`], but leaves nothing that a new machine with the same name would lack.
+    pub fn replace_machine(&self, number: usize) {
+        self.lose_data(number);
+        let _ = fs::remove_file(self.node(number).settings().fleet_record());
+    }
+
+    /// Starts the agent of node `number` with the nodes `seeds` as its seeds.
+    pub fn start_with_seeds(&self, number: usize, seeds: &[usize]) {
+        let node = self.node(number);
+        let seeds = seeds.iter().map(|seed| self.node(*seed).endpoint());
+        node.start_agent_with(&AgentSettings {
+            seeds: seeds.collect(),
+            ..node.settings().clone()
+        });
+    }
+
+    /// Partitions each node in `left` from each node in `right`. [`Fleet::join_sides`] undoes that.
+    pub fn split(&self, left: &[usize], right: &[usize]) {
+        for (first, second) in self.address_pairs(left, right) {
+            self.network.partition(first, second);
+        }
+    }
+
+    pub fn join_sides(&self, left: &[usize], right: &[usize]) {
+        for (first, second) in self.address_pairs(left, right) {
+            self.network.heal(first, second);
+        }
+    }
+
+    fn address_pairs(&self, left: &[usize], right: &[usize]) -> Vec<(Ipv4Addr, Ipv4Addr)> {
+        let address = |number: &usize| self.node(*number).address();
+        let pairs = left.iter().map(address).flat_map(|first| {
+            let seconds = right.iter().map(address);
+            seconds.map(move |second| (first, second))
+        });
+        pairs.collect()
     }
 
     /// Suspends the agent of node `number` with SIGSTOP, as if its machine were paused.

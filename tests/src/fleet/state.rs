@@ -1,5 +1,7 @@
 //! Observes a fleet as a user does, through `hafleet status` and HTTP requests.
 
+use std::collections::BTreeSet;
+
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
 use super::{FLEET_TIMEOUT, Fleet};
@@ -82,6 +84,31 @@ impl Fleet {
             (is_formed && !leader.leader_id.is_empty())
                 .then_some(())
                 .ok_or_else(|| format!("{statuses:#?}"))
+        });
+    }
+
+    /// Waits until each node in `numbers` reports that exactly these nodes are the members, and that all are live and
+    /// vote. The fleet must have a spec.
+    pub fn wait_voters(&self, numbers: &[usize]) {
+        let expected: BTreeSet<_> = numbers.iter().map(|n| self.node(*n).id()).collect();
+        wait_for("the nodes are the voters", 2 * FLEET_TIMEOUT, || {
+            let statuses = numbers.iter().map(|number| self.status_of(*number));
+            let statuses: Vec<_> = statuses.collect::<Result<_, _>>()?;
+            // An agent of 0.5.0 does not report `votes`. As the leader, it neither updates nor drops the list of voters.
+            let mut nodes = statuses.iter().flat_map(|status| &status.nodes);
+            let has_old_agent = nodes.any(|node| node.votes.is_none());
+            statuses.iter().try_for_each(|status| {
+                let members: BTreeSet<_> = status.nodes.iter().map(|node| &*node.id).collect();
+                let votes = |node: &v1::NodeStatus| {
+                    let is_admitted = !node.removed && !node.new;
+                    node.liveness() == Liveness::Live
+                        && is_admitted
+                        && (has_old_agent || node.votes())
+                };
+                let is_settled = members == expected && status.nodes.iter().all(votes);
+                let is_settled = is_settled && (has_old_agent || status.voters_listed);
+                is_settled.then_some(()).ok_or(format!("{status:#?}"))
+            })
         });
     }
 

@@ -47,6 +47,7 @@ use node::AddressesConfig;
 /// The prefix of environment variables that override settings. In their names, `__` separates a section from a setting.
 const ENVIRONMENT_PREFIX: &str = "HAFLEET_AGENT_";
 pub const DEFAULT_PORT: u16 = 7440;
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/hafleet";
 /// A lower bound that keeps a CPU-starved node from being declared dead.
 const MIN_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_millis(500);
 /// An upper bound that keeps failure detection from taking minutes.
@@ -332,7 +333,7 @@ impl Config {
 fn with_dependent_defaults(figment: Figment) -> Figment {
     let host = rustix::system::uname();
     let data_dir = figment.extract_inner("data_dir");
-    let data_dir: PathBuf = data_dir.unwrap_or_else(|_| "/var/lib/hafleet".into());
+    let data_dir: PathBuf = data_dir.unwrap_or_else(|_| DEFAULT_DATA_DIR.into());
     // The `UNSPECIFIED` fallback never takes effect: a missing or invalid `address` makes deserialization fail later.
     let address = figment.extract_inner("address");
     let address: IpAddr = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());

@@ -5,6 +5,7 @@
 //! - [`settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
 //! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] tells local commands why
 //!   the agent cannot join yet.
+//! - [`fleet_record`] keeps the fleet ID outside the data directory.
 //! - [`mod@check`] implements `hafleet agent --check`. [`adopt`] takes over a running HAProxy.
 //! - [`tasks`] supervises the agent's tasks. [`mod@error`] lists the fatal errors.
 //! - [`log`] sets up logging, and [`notify`] reports to systemd.
@@ -12,6 +13,7 @@
 pub(crate) mod adopt;
 pub(crate) mod check;
 pub(crate) mod error;
+pub(crate) mod fleet_record;
 mod leader_tasks;
 pub(crate) mod log;
 pub(crate) mod notify;

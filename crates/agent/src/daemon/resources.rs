@@ -12,6 +12,7 @@ use hafleet_state::Vault;
 use tokio::net::TcpListener;
 
 use super::error::AgentError;
+use super::fleet_record::{FleetRecord, FleetRecordLoop};
 use super::settings::{cluster_config, listen};
 use crate::audit::AuditLog;
 use crate::config::{Config, HttpConfig};
@@ -45,6 +46,7 @@ pub(crate) struct AgentResources {
     pub(crate) addresses_loop: AddressesLoop,
     /// Retries the lookup of this node's EC2 instance, if the lookup failed at startup.
     pub(crate) instance_loop: InstanceLoop,
+    pub(crate) fleet_record_loop: FleetRecordLoop,
 }
 
 impl AgentResources {
@@ -83,7 +85,10 @@ impl AgentResources {
         let address_sources = config.addresses();
         let addresses = metadata::addresses_at_start(&address_sources).await;
         let instance = metadata::instance_at_start(config.instance.as_ref()).await;
+        let record = FleetRecord::beside(&config.data_dir);
+        let recorded_fleet_id = record.read(&config.fleet);
         let cluster_config = ClusterConfig {
+            recorded_fleet_id,
             addresses: addresses.clone(),
             instance: instance.clone(),
             // The public key with which peers encrypt secrets for this node.
@@ -115,6 +120,12 @@ impl AgentResources {
                 source: config.instance.clone(),
                 known: instance,
                 cluster: cluster.clone(),
+            },
+            fleet_record_loop: FleetRecordLoop {
+                record,
+                fleet: config.fleet.clone(),
+                cluster: cluster.clone(),
+                was_recorded: recorded_fleet_id.is_some(),
             },
             cluster,
         })

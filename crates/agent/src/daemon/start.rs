@@ -45,6 +45,7 @@ use tower::Layer as _;
 use tower::util::MapResponseLayer;
 
 use super::error::AgentError;
+use super::fleet_record;
 use super::leader_tasks::spawn_leader_tasks;
 use super::resources::AgentResources;
 use super::standalone::Standalone;
@@ -228,6 +229,7 @@ pub(super) fn start(
     spawn_node_loops(&mut tasks, config, &api, resources.ports);
     tasks.spawn_loop(resources.addresses_loop, metadata::ADDRESSES_SCHEDULE);
     tasks.spawn_loop(resources.instance_loop, metadata::INSTANCE_SCHEDULE);
+    tasks.spawn_loop(resources.fleet_record_loop, fleet_record::SCHEDULE);
     spawn_trust_loops(&mut tasks, &api.trust);
     // The join listener issues certificates to new nodes and to users who sign in. Its task is named "issuer".
     let limits = config.limits.connections();

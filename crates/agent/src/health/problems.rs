@@ -174,6 +174,10 @@ impl<'a> HealthSnapshot<'a> {
                     "hafleet node token {local_id} on another node, then `hafleet init --join HOST` here"
                 ),
             ),
+            None if self.view.awaits_documents() => (
+                "This node has lost its data, and waits until another node of its fleet reaches it".to_owned(),
+                "start the other nodes. If no node has the data: `hafleet agent forget-fleet` here, then `hafleet restore`".to_owned(),
+            ),
             None if self.view.lacks_established_quorum() => (
                 format!("Missing: {}. New nodes and empty disks vote only after a quorum has admitted them", format_names(&missing)),
                 "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),

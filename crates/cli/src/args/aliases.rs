@@ -9,7 +9,7 @@ use clap::Subcommand;
 
 use super::{Cli, Command, CompatCommand, NodeCommand};
 use crate::commands::args::{
-    AgentArgs, AgentCommand, CertificateCommand, RenderArgs, ServersArgs, VrrpArgs,
+    AgentArgs, AgentCommand, AgentConfigArgs, CertificateCommand, RenderArgs, ServersArgs,
 };
 use crate::commands::blocks::{BlocklistArgs, BlocklistCommand, UnblockArgs};
 use crate::commands::elb::ElbCommand;
@@ -48,7 +48,7 @@ pub(crate) enum Alias {
     Wait(WaitArgs),
     /// Alias for `agent vrrp`
     #[command(hide = true)]
-    Vrrp(VrrpArgs),
+    Vrrp(AgentConfigArgs),
     /// Alias for `compat elb`
     #[command(subcommand, hide = true)]
     Elb(ElbCommand),

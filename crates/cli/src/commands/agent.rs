@@ -52,14 +52,12 @@ fn check_as_service_user() -> Option<ExitCode> {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // Create the state directory, as systemd would. Skip that if the unit sets none, which makes the path `/var/lib/`.
-    let state_dir =
-        Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
-    if state_dir != Path::new("/var/lib/")
-        && !state_dir.exists()
-        && file::create_dir_all(&state_dir).is_ok()
-    {
-        let _ = file::change_owner(&state_dir, user, Some(group));
+    // Create the state directories, as systemd would.
+    for name in systemd::property(systemd::AGENT_UNIT, "StateDirectory").split_whitespace() {
+        let state_dir = Path::new("/var/lib").join(name);
+        if !state_dir.exists() && file::create_dir_all(&state_dir).is_ok() {
+            let _ = file::change_owner(&state_dir, user, Some(group));
+        }
     }
     let mut command = Command::new("/proc/self/exe");
     command.args(std::env::args_os().skip(1));

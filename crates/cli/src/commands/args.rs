@@ -16,13 +16,15 @@ use crate::spec_file::InputArgs;
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
     /// Run VIP failover with keepalived, independently of the agent
-    Vrrp(VrrpArgs),
+    Vrrp(AgentConfigArgs),
+    /// Let a node that has lost its data found a new fleet, instead of waiting for its former peers
+    ForgetFleet(AgentConfigArgs),
 }
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentArgs {
-    /// Another daemon to run instead of the agent.
+    /// The command to run instead of the agent.
     #[command(subcommand)]
     pub command: Option<AgentCommand>,
     /// Agent configuration file
@@ -33,9 +35,9 @@ pub(crate) struct AgentArgs {
     pub check: bool,
 }
 
-/// Options of `agent vrrp`.
+/// Options of the subcommands of `agent`.
 #[derive(Debug, Args)]
-pub(crate) struct VrrpArgs {
+pub(crate) struct AgentConfigArgs {
     /// Agent configuration file
     #[arg(long, default_value = AGENT_CONFIG_PATH, value_name = "FILE")]
     pub config: PathBuf,

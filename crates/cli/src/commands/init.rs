@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use hafleet_agent::Config;
+use hafleet_agent::config::DEFAULT_DATA_DIR;
+use hafleet_agent::{Config, FleetRecord};
 use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 use hafleet_identity::{
     ConnectError, Credentials, ExpectedPeer, IdentityFiles, IssueRequest, JoinToken, Principal,
@@ -123,6 +124,10 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
             "{NODE_IDENTITY_DIR} is the identity of {identity}, which is not a node"
         )));
     };
+    // A reused machine must not wait for its former fleet. `rejoin_fleet` keeps the record, because the fleet is the same.
+    let record = FleetRecord::beside(Path::new(DEFAULT_DATA_DIR));
+    let removed = record.remove();
+    removed.with_context(|| record.path().display().to_string())?;
     write_public_file(Path::new(AGENT_CONFIG_PATH), &agent_config)?;
 
     if started {

@@ -22,6 +22,7 @@ pub(crate) mod dns_args;
 pub(crate) mod edit;
 pub(crate) mod elb;
 pub(crate) mod file;
+pub(crate) mod forget_fleet;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod init;

@@ -32,6 +32,15 @@ impl Documents {
         Ok(())
     }
 
+    /// Applies the fleet ID that is `recorded` outside the store, unless the store has documents. A store without an ID
+    /// takes the recorded ID. Without a record, the store drops its ID, so that this node can found a fleet.
+    pub(crate) fn follow_fleet_record(&self, recorded: Option<FleetId>) -> Result<(), StoreError> {
+        if self.heads().is_empty() && self.fleet_id().is_some() != recorded.is_some() {
+            self.set_fleet_id(recorded)?;
+        }
+        Ok(())
+    }
+
     /// Returns whether the revision is stored as a conflict from another fleet.
     pub fn is_foreign_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
         let local_fleet_id = self.effective_fleet_id();
