@@ -119,6 +119,7 @@ mod update;
 mod upgrades;
 mod viewer_limits;
 mod vips;
+mod voters;
 mod watches;
 mod without_ec2;
 mod writes;
