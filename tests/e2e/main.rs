@@ -122,6 +122,7 @@ mod vips;
 mod voters;
 mod watches;
 mod without_ec2;
+mod write_outcomes;
 mod writes;
 
 // Exit statuses of `hafleet`. "Refused" includes a missing permission and a declined prompt.

@@ -118,6 +118,7 @@ pub mod teams;
 pub mod terminal;
 pub mod traffic_watch;
 pub mod vip;
+pub mod writers;
 
 pub use client::{CliClient, CommandOutput};
 pub use deadline::{is_long_run, repeat_for, short_or_full, wait_for, wait_until};

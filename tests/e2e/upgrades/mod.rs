@@ -7,6 +7,7 @@ mod downgrade;
 mod in_progress;
 mod parts;
 mod stored_data;
+mod voters;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
