@@ -71,7 +71,7 @@ impl NodeProcess {
             && self.commit_overrides()
         {
             self.edit_overrides(WriteMode::Normal, |overrides| {
-                drop(overrides.removed.remove(id))
+                drop(overrides.removed.remove(id));
             });
         }
     }
@@ -95,7 +95,7 @@ impl NodeProcess {
         };
         if view.without(&[id.clone()].into()).has_quorum() && self.commit_overrides() {
             self.edit_overrides(WriteMode::Normal, |overrides| {
-                overrides.remove(id.clone(), removal)
+                overrides.remove(id.clone(), removal);
             });
         }
     }

@@ -29,7 +29,7 @@ impl World<'_> {
                 }
             }
             MembershipAction::InterruptChange { skipped, side } => {
-                self.interruption = Some((skipped, side))
+                self.interruption = Some((skipped, side));
             }
             MembershipAction::Wipe { node } => self.wipe(node),
             MembershipAction::Downgrade { node } => {
