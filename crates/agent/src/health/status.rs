@@ -262,6 +262,7 @@ impl StatusSource {
         let blocks = self.fleet.blocks.unexpired();
         let quorum = quorum_size(view.known_count());
         let voters = &view.voting.roll.voters;
+        let has_old_agent = (view.members.iter()).any(|member| member.report.store_id.is_none());
         let ca_serial = self.intermediate_ca().map(|ca| ca.serial.to_string());
         let teams = (self.fleet.specs.newest()).map(|loaded| team_statuses(&loaded.spec));
         v1::FleetStatus {
@@ -284,7 +285,7 @@ impl StatusSource {
             blocked_user_agents: u32::try_from(blocks.user_agents.len()).unwrap_or(u32::MAX),
             addresses: floating_ip_statuses(&self.fleet, view),
             teams: teams.unwrap_or_default(),
-            voters_listed: !voters.is_inferred() && voters.next.is_none(),
+            voters_listed: !voters.is_inferred() && voters.next.is_none() && !has_old_agent,
         }
     }
 }
