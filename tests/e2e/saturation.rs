@@ -58,7 +58,7 @@ frontends:
     // One connection is left for both the frontend and the process.
     let mut connections = vec![connect(81, 9), connect(80, 20)];
     repeat_for(Instant::now(), Duration::from_secs(16), || {
-        assert!(!is_reported())
+        assert!(!is_reported());
     });
 
     connections.push(connect(81, 1));

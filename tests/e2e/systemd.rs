@@ -320,8 +320,8 @@ fn assert_replaced_library_is_reported_until_a_reload(hides_mappings: bool) {
     // The agent checks every 10 s.
     let assert_stays_unreported = || {
         repeat_for(Instant::now(), Duration::from_secs(12), || {
-            assert!(!is_reported())
-        })
+            assert!(!is_reported());
+        });
     };
     assert_stays_unreported();
 

@@ -304,7 +304,7 @@ fn node_that_lacks_only_the_busiest_backend_gets_no_clients() {
         let busy_app = start_load(fleet);
         drop(servers);
         repeat_for(Instant::now(), REACTION_TIME, || {
-            drop(session.get("/").unwrap())
+            drop(session.get("/").unwrap());
         });
         restarted = Some(start_servers(fleet));
         drop(busy_app);
