@@ -176,7 +176,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Agent(AgentArgs {
             command: Some(AgentCommand::ForgetFleet(args)),
             ..
-        }) => commands::forget_fleet::run(&args.config).await,
+        }) => commands::forget_fleet::run(&args.config, printer).await,
         Command::Demo(args) => Box::pin(demo::run(args, printer)).await,
         Command::Pki(command) => Box::pin(commands::pki::run(command, target, printer)).await,
         Command::Login(args) => Box::pin(commands::login::run(&args, target, printer)).await,
