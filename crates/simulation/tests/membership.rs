@@ -4,7 +4,7 @@ use std::thread;
 
 use hafleet_model::DocumentKind;
 use hafleet_simulation::flaw::Flaw;
-use hafleet_simulation::membership::MembershipAction::{Remove, Wipe};
+use hafleet_simulation::membership::MembershipAction::{InterruptChange, Remove, Wipe};
 use hafleet_simulation::plan::{Action, LastNode, Millis, Plan, RECOVERY_PERIOD};
 use hafleet_simulation::{run, search};
 
@@ -84,11 +84,7 @@ fn uncommitted_removal_and_a_join_give_a_minority_no_quorum() {
         (15_000, stop(2)),
         (
             20_000,
-            Action::Partition {
-                from: side,
-                to: !side,
-                is_bidirectional: true,
-            },
+            Action::Membership(InterruptChange { skipped: 0, side }),
         ),
         (20_050, Action::Membership(Remove { node: 0, target: 2 })),
         (22_000, Action::Start { node: 2 }),
