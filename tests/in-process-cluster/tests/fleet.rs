@@ -306,13 +306,12 @@ async fn node_that_missed_joins_forms_no_second_quorum() {
     let error = fleet.write(2, DocumentKind::Spec, "b").await.unwrap_err();
     assert!(error.contains("only 2 of 5"), "{error}");
 
-    // Three nodes are a quorum for all of them, but node 1 would still commit with two.
+    // Three nodes are a quorum for all of them, and commit the voters that node 1 must use.
     fleet.kill(3);
     fleet.start_node(3).await;
     tokio::time::sleep(TIMEOUT).await;
-    let view = fleet.node(1).view();
-    assert_eq!((view.live_count(), view.known_count()), (3, 3));
-    assert!(view.local_member().unwrap().report.unfit_reason.is_some());
+    let voters = |number| fleet.node(number).view().voting.roll.voters.clone();
+    assert!(!voters(1).is_inferred() && voters(1) == voters(2));
 
     fleet.network().heal();
     let leader = fleet.wait_until_converged(TIMEOUT).await;

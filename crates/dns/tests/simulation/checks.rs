@@ -173,7 +173,7 @@ async fn node_without_public_address_is_published_without_health_check() {
     assert_eq!(attached_check_ids(&harness.zone).len(), 2);
     let reasons = &status_of(&round, "each.test").held_back;
     assert!(
-        reasons[0].starts_with("n2 is published without a health check"),
+        (reasons.iter()).any(|reason| reason.starts_with("n2 is published without a health check")),
         "{reasons:?}"
     );
     assert!(

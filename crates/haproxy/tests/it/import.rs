@@ -69,7 +69,12 @@ async fn snapshot(home: &Home, process_number: u64) -> BTreeSet<String> {
     })
     .await;
     let mut rows = BTreeSet::new();
-    for stat in socket.stat().await.unwrap().rows() {
+    let stats = socket.stat().await.unwrap();
+    // Only the rendered configuration has rows for its binds.
+    for stat in stats
+        .rows()
+        .filter(|row| row.kind() != hafleet_statistics::RowKind::Listener)
+    {
         let fields = [
             "mode",
             "algo",

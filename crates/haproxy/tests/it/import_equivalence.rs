@@ -218,7 +218,13 @@ async fn statistics(socket: &RuntimeSocket) -> BTreeSet<String> {
     let mut facts = BTreeSet::from([format!("maxconn {maxconn}")]);
     let stats = socket.stat().await.unwrap();
     let weight = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
-    for row in stats.rows() {
+    // Only the rendered configuration has rows for its binds.
+    let rows = || {
+        stats
+            .rows()
+            .filter(|row| row.kind() != hafleet_statistics::RowKind::Listener)
+    };
+    for row in rows() {
         // A backend's `slim` is its `fullconn`, which only `minconn` uses. The import then converts no routes.
         let is_relevant = |name: &&str| *name != "slim" || row.service() != "BACKEND";
         let fields =
@@ -228,9 +234,8 @@ async fn statistics(socket: &RuntimeSocket) -> BTreeSet<String> {
         let fields = fields.map(|name| row.field(name).map(|value| value.trim_start_matches("* ")));
         // Only the ratio of weights matters.
         let is_server = |name| !["FRONTEND", "BACKEND"].contains(&name);
-        let pool = stats
-            .rows()
-            .filter(|other| other.proxy() == row.proxy() && is_server(other.service()));
+        let pool =
+            rows().filter(|other| other.proxy() == row.proxy() && is_server(other.service()));
         let total: u32 = pool.map(|server| weight(server.field("weight"))).sum();
         let percentage =
             is_server(row.service()).then(|| 100 * weight(row.field("weight")) / total);
