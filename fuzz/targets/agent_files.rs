@@ -54,6 +54,10 @@ impl ProcessId {
     fn shares(self, _: &str) -> bool {
         false
     }
+
+    fn shares_pid_namespace(self) -> bool {
+        false
+    }
 }
 
 struct ConfigCopy;
@@ -68,7 +72,13 @@ mod binary {
     pub(crate) use hafleet_haproxy::Version;
 }
 mod plan {
-    pub(crate) use hafleet_haproxy::plan::AppliedConfig;
+    #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+    #[serde(transparent)]
+    pub(crate) struct AppliedConfig {
+        stored: hafleet_haproxy::plan::AppliedConfig,
+        #[serde(skip)]
+        pub(crate) haproxy_version: Option<hafleet_haproxy::Version>,
+    }
 }
 mod render {
     pub(crate) use hafleet_haproxy::Listener;
