@@ -393,11 +393,10 @@ impl NodeProcess {
 
     /// Tells the peers that this node is shutting down gracefully.
     pub(crate) fn leave(&mut self) {
-        self.local_report.update(|facts| {
-            facts.has_left = true;
-            Arc::make_mut(&mut facts.report).claim = None;
-        });
-        if self.gossip.publish(self.local_report.snapshot()) {
+        let mut facts = self.gossip.local_facts();
+        facts.has_left = true;
+        Arc::make_mut(&mut facts.report).claim = None;
+        if self.gossip.publish(facts) {
             self.gossip_to_live_peers();
         }
     }

@@ -66,6 +66,8 @@ impl World<'_> {
         // A newly started agent is *settling*: it is still discovering its peers, and does not replace a lost leader.
         report.is_settling = true;
         report.store_id = process.documents.store_id();
+        report.fleet_id = process.documents.fleet_id();
+        report.is_new = process.is_unadmitted();
         let facts = Facts {
             report: Arc::new(report),
             has_left: false,
