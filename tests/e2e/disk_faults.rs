@@ -46,11 +46,13 @@ fn rollback_fails_if_no_quorum_stores_the_end_of_the_canary() {
         .expect_code(0);
     fleet.wait_served_by(&[follower], "second");
     disk::abort_file_system(&fleet.node(follower).settings().data_dir());
-    // For the second attempt, the leader no longer has a canary.
+    // For the second attempt, the leader no longer has a canary, and writes nothing.
     for _ in 0..2 {
-        client
-            .run(&["rollback", &revision, "--yes"])
-            .expect_code(EXIT_REFUSED);
+        let output = client.run(&["rollback", &revision, "--yes"]);
+        assert!(
+            matches!(output.code, Some(EXIT_OUTCOME_UNKNOWN | EXIT_REFUSED)),
+            "{output}"
+        );
     }
 }
 

@@ -15,7 +15,7 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 
 use crate::writes::slow_down_gossip;
-use crate::{ANSWER_NO, EXIT_FAILED, EXIT_REFUSED, EXIT_UNREACHABLE};
+use crate::{ANSWER_NO, EXIT_FAILED, EXIT_OUTCOME_UNKNOWN, EXIT_REFUSED, EXIT_UNREACHABLE};
 
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
@@ -61,7 +61,7 @@ fn creation_without_a_quorum_fails_even_if_it_is_repeated() {
     for _ in 0..2 {
         let client = fleet.client_for(leader);
         let output = client.run(&["pki", "intermediate", "--authority", root_ca]);
-        output.expect_code(EXIT_REFUSED);
+        output.expect_code(EXIT_OUTCOME_UNKNOWN);
     }
 }
 

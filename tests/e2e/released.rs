@@ -125,6 +125,13 @@ fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
         let mut differences = incompatibilities(&current.answer, &released.answer, match_mode);
+        // The leader adds the voters to the overrides, which keeps their other content but makes a new revision.
+        let author = current.answer["revision"]["author"].as_str();
+        if match_mode == MatchMode::Values
+            && author.is_some_and(|author| author.ends_with("(members)"))
+        {
+            differences.retain(|difference| !difference.starts_with(".revision."));
+        }
         if current.exit_status != released.exit_status {
             let (current, released) = (current.exit_status, released.exit_status);
             differences.push(format!("the exit status is {current}, but was {released}"));

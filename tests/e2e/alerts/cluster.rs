@@ -55,7 +55,18 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
         wait_for("all conflicts are dismissed", FLEET_TIMEOUT, || {
             let status = fixture.client().status()?;
             let Some(conflict) = status.conflicts.first() else {
-                return Ok(());
+                // One of the forced removals was lost too.
+                let args = [
+                    "spec",
+                    "conflicts",
+                    "dismiss",
+                    "--document=overrides",
+                    "--all",
+                ];
+                let dismissed = fixture.client().run(&args);
+                return (dismissed.code == Some(0))
+                    .then_some(())
+                    .ok_or(dismissed.to_string());
             };
             let dismissed =
                 fixture
