@@ -234,10 +234,9 @@ fn keepalived_page_fails_over_both_vips() {
     // to lb2, and an undrain moves it back.
     runner.run_until("systemctl reload keepalived");
     wait_for("the restarted agents have met", WAIT_TIMEOUT, || {
-        let statuses =
-            ["lb1", "lb2"].map(|name| runner.machine(name).run("hafleet", &["status"]).text);
-        let have_met = statuses.iter().all(|status| status.contains("3 of 3 live"));
-        have_met.then_some(()).ok_or_else(|| statuses.concat())
+        let status = runner.machine("lb1").run("hafleet", &["status"]).text;
+        let have_met = status.contains("3 of 3 live") && !status.contains("not voting");
+        have_met.then_some(()).ok_or(status)
     });
     runner.run_until("hafleet node drain lb1");
     wait_existing_vip(&runner, "lb2");
