@@ -346,8 +346,8 @@ fn replaced_binary_is_used_only_if_it_works() {
         assert!(is_expected_error, "{error}");
         assert_unchanged(&mut proxy, &config, &before, first.pid).await;
 
-        // A working binary with another version is used.
-        let newer = "case \"$1\" in -v) echo 'HAProxy version 2.8.1 2023/07/03';; *) exec haproxy \"$@\";; esac";
+        // A working binary with another patch version is used.
+        let newer = r#"case "$1" in -v) haproxy -v | sed -E '1s/(version [0-9]+[.][0-9]+)[.][0-9]+/\1.99/';; *) exec haproxy "$@";; esac"#;
         install_script(newer);
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
