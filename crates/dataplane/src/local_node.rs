@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use hafleet_haproxy::{NodeTraffic, OldProcess, RuntimeError};
+use hafleet_haproxy::{NodeTraffic, OldProcess, RuntimeError, UnexpectedExit};
 use hafleet_model::Revision;
 use hafleet_state::Fleet;
 use tokio::sync::watch;
@@ -55,6 +55,7 @@ impl LocalNode {
 pub struct ProxyObservation {
     /// Old processes that are still draining connections, oldest first.
     pub old_processes: Vec<OldProcess>,
+    pub last_exit: Option<UnexpectedExit>,
     /// External changes to HAProxy that the agent detected and reverted.
     pub drift: Vec<String>,
     /// The revision of the overrides that HAProxy has applied.

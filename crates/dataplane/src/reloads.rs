@@ -125,6 +125,13 @@ impl ReloadLog {
         }
     }
 
+    /// Returns the reloads whose ID is greater than `id`, oldest first.
+    pub fn after(&self, id: u64) -> Vec<Reload> {
+        let reloads = self.reloads.borrow();
+        let newer = reloads.iter().filter(|reload| reload.id > id);
+        newer.cloned().collect()
+    }
+
     pub fn newest_first(&self) -> Vec<Reload> {
         self.reloads.borrow().iter().rev().cloned().collect()
     }

@@ -62,7 +62,7 @@ pub use proxy::capture;
 pub use proxy::{
     ApplyError, ApplyOutcome, BlockCounts, BlockError, Blocker, HandoverChoice, Hang, Inspector,
     LogEvent, ManualStates, NodeTraffic, OldProcess, OldServer, OldServers, OpenError, PlanError,
-    Proxy, RawStats, RestoreOutcome, Settings, VerifyError,
+    Proxy, RawStats, RestoreOutcome, Settings, UnexpectedExit, VerifyError,
 };
 pub use render::{
     Listener, RawServer, ReloadSignature, RenderError, RenderedConfig, RenderedServer, render,

@@ -242,6 +242,7 @@ impl Reporter {
         }
         self.observation.send_replace(ProxyObservation {
             old_processes: proxy.old_processes(),
+            last_exit: proxy.last_exit(),
             drift,
             overrides: composer.applied_overrides(),
         });

@@ -17,6 +17,14 @@ const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(3_600);
 /// to end between crashes. For example, three exits 10 minutes apart require an uptime of 20 minutes.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(120);
 
+/// An exit of the active HAProxy process that the agent did not request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnexpectedExit {
+    pub at: SystemTime,
+    /// `None` if the process was not the agent's child.
+    pub status: Option<ExitStatus>,
+}
+
 /// The recent unexpected exits of a node's HAProxy.
 #[derive(Debug, Default)]
 pub(super) struct ExitHistory {
@@ -58,6 +66,11 @@ impl ExitHistory {
         self.recent.push_back((now, wall_time));
         self.loop_started_at =
             ongoing_loop_start.or_else(|| self.recent.front().map(|(_, exited_at)| *exited_at));
+    }
+
+    pub(super) fn last_exit(&self) -> Option<UnexpectedExit> {
+        let (&(_, at), status) = (self.recent.back()?, self.last_status);
+        Some(UnexpectedExit { at, status })
     }
 
     pub(super) fn crash_loop(&self) -> Option<CrashLoop> {

@@ -79,6 +79,7 @@ pub use apply::ApplyOutcome;
 pub(crate) use blocker::blocklist_maps;
 pub use blocker::{BlockCounts, BlockError, Blocker};
 pub use error::{ApplyError, OpenError, PlanError};
+pub use exits::UnexpectedExit;
 pub use inspector::{Inspector, RawStats};
 pub use log_stream::LogEvent;
 pub use manual_states::ManualStates;
@@ -409,6 +410,11 @@ impl Proxy {
                 .is_some_and(|process| process.was_started_as(&self.binary.path)),
         });
         handover
+    }
+
+    /// Returns the most recent crash since the agent started.
+    pub fn last_exit(&self) -> Option<UnexpectedExit> {
+        self.exits.last_exit()
     }
 
     /// Returns the old processes that are still draining connections, oldest first.

@@ -21,6 +21,8 @@ pub struct OldProcess {
     pub age: Duration,
     /// The number of established client TCP connections.
     pub connections: u32,
+    /// When HAProxy closes the remaining connections. After an agent restart, it may do so earlier.
+    pub hard_stop_at: Option<Instant>,
 }
 
 /// The internal record of an [`OldProcess`].
@@ -110,6 +112,7 @@ impl OldProcesses {
             pid: old.process.pid,
             age: old.stopped_at.elapsed(),
             connections,
+            hard_stop_at: (old.hard_stop_after).and_then(|limit| old.stopped_at.checked_add(limit)),
         });
         listed.collect()
     }

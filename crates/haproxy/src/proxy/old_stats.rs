@@ -180,6 +180,20 @@ impl OldStats {
         results
     }
 
+    /// Returns the backends in which the process `pid` has sessions, or `None` if it does not respond.
+    pub(super) async fn busy_backends(&self, pid: u32) -> Option<Vec<String>> {
+        let sessions = &mut self.state.lock().await.sessions;
+        let index = sessions.iter().position(|(old, _)| old.pid == pid)?;
+        // A failed query drops the session, so that a late reply is not mistaken for the next command's reply.
+        let (process, mut session) = sessions.remove(index);
+        let command = Command::with_type_mask("show stat -1", RowKind::Backend.mask());
+        let page = session.query(&command).await.ok()?;
+        sessions.insert(index, (process, session));
+        let statistics = Statistics::parse(&page).ok()?;
+        let busy = statistics.rows().filter(|row| row.number("scur") > Some(0));
+        Some(busy.map(|row| row.proxy().to_owned()).collect())
+    }
+
     /// Closes all sessions so that the processes can exit.
     pub(super) async fn release_all(&self) {
         self.state.lock().await.sessions.clear();

@@ -150,6 +150,7 @@ mod tests {
             pid,
             age: std::time::Duration::ZERO,
             connections,
+            hard_stop_at: None,
         };
         let traffic = NodeTraffic {
             total: counters(5, 0, 0),

@@ -204,6 +204,11 @@ impl Inspector {
         task.await.unwrap_or_default()
     }
 
+    /// Returns the backends that the old process `pid` still serves, or `None` if they are unknown. Not cancel-safe.
+    pub async fn old_backends(&self, pid: u32) -> Option<Vec<String>> {
+        self.old_stats().busy_backends(pid).await
+    }
+
     /// Returns how many servers of `backend` should be taking requests. Returns `None` if this agent has not applied
     /// such a backend to the active process.
     pub fn expected_servers(&self, backend: &str) -> Option<u64> {
@@ -221,6 +226,11 @@ impl Inspector {
     /// get requests if no other server is usable. Returns `None` unless the backend has `prefer_own_zone`.
     pub fn last_resorts(&self, backend: &str) -> Option<Vec<Arc<str>>> {
         self.with_applied_backend(backend, RenderedBackend::last_resorts)?
+    }
+
+    /// Returns the ejected servers, as pairs of a backend's and a server's name.
+    pub fn ejected_servers(&self) -> Vec<(String, String)> {
+        self.shared.health_overrides.lock().ejected_servers()
     }
 
     /// Returns whether a server of `backend` is ejected, or in use although it is down.

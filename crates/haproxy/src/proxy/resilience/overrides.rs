@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hafleet_statistics::{FAILING_OPEN, RowKind};
+use hafleet_statistics::{EJECTED, FAILING_OPEN, RowKind};
 
 use super::pool::{HeldServers, Pass};
 use crate::files;
@@ -41,6 +41,15 @@ pub(super) struct Correction {
 impl HealthOverrides {
     pub(in crate::proxy) fn has_backend(&self, backend: &str) -> bool {
         self.corrections.contains_key(backend)
+    }
+
+    pub(in crate::proxy) fn ejected_servers(&self) -> Vec<(String, String)> {
+        let ejected = self.corrections.iter().flat_map(|(backend, correction)| {
+            let statuses = correction.statuses.iter();
+            let ejected = statuses.filter(|(_, status)| **status == EJECTED);
+            ejected.map(|(server, _)| (backend.clone(), server.to_string()))
+        });
+        ejected.collect()
     }
 
     pub(in crate::proxy) fn holds(&self, server: &RenderedServer) -> bool {
