@@ -6,6 +6,7 @@
 //! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
 //! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
 //! - [`health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
+//! - [`events`]: the record of what has changed.
 //! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
 //! - [`trust`]: the identities of nodes and users, and their revocation.
 //! - [`backup`]: backups and restores, which span all features.
@@ -22,6 +23,7 @@ mod audit;
 mod backup;
 pub mod config;
 mod daemon;
+mod events;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod health;

@@ -208,6 +208,7 @@ const ADMIN_METHODS: Methods = &[
     ("WatchNodeTraffic", OPERATOR_OR_TEAM, NODE_IN_FIELD_1),
     ("GetTrace", VIEWER, LOCAL),
     ("ListAudit", OPERATOR, LOCAL),
+    ("ListEvents", VIEWER, LOCAL),
     ("PublishRevocations", ADMIN, LOCAL),
     (
         "GetRevocations",

@@ -10,6 +10,7 @@
 //! - [`query`]: the `Query` service, which runs [`hafleet_query`] checks and expressions across the fleet.
 //! - [`overrides`]: validation of override requests.
 //! - [`traffic`]: filters for live traffic streams, and reports of the requests that a stream missed.
+//! - [`events`]: the merging and description of events.
 //! - [`convert`]: conversions between domain types and messages.
 //! - [`access`]: the role that each method requires, and the node that handles the method.
 //! - [`gate`]: authorization and auditing.
@@ -26,6 +27,7 @@ pub mod call;
 mod certificates;
 pub mod convert;
 pub mod delegation;
+pub mod events;
 pub mod failure;
 pub mod gate;
 pub mod http;

@@ -264,6 +264,7 @@ stub_admin! {
         adopt_dns(AdoptDnsRequest) -> AdoptDnsResponse;
         release_dns(ReleaseDnsRequest) -> ReleaseDnsResponse;
         get_trace(GetTraceRequest) -> GetTraceResponse;
+        list_events(ListEventsRequest) -> ListEventsResponse;
         list_audit(ListAuditRequest) -> ListAuditResponse;
         publish_revocations(PublishRevocationsRequest) -> PublishRevocationsResponse;
         get_revocations(GetRevocationsRequest) -> GetRevocationsResponse;

@@ -39,6 +39,7 @@ use tonic::{Request, Response, Status};
 
 use crate::audit::AuditLog;
 use crate::backup;
+use crate::events::{self, log::EventLog};
 use crate::health::status::{self, StatusSource};
 use crate::http::dashboard::{self, Logins};
 use crate::trust;
@@ -70,6 +71,7 @@ pub(crate) struct AdminApi {
     /// The dashboard's logins, if this agent serves the dashboard.
     pub(crate) logins: Option<Logins>,
     pub(crate) audit: AuditLog,
+    pub(crate) events: EventLog,
     pub(crate) traces: Traces,
     pub(crate) watch_slots: WatchSlots,
 }
@@ -218,6 +220,7 @@ rpc_table! {
     release_dns(ReleaseDnsRequest) -> ReleaseDnsResponse: dns::rpc::release(fleet, dns);
     get_trace(GetTraceRequest) -> GetTraceResponse: traces::get(fleet, traces);
     list_audit(ListAuditRequest) -> ListAuditResponse: audit::list(fleet, audit);
+    list_events(ListEventsRequest) -> ListEventsResponse: events::rpc::list(fleet, events);
     publish_revocations(PublishRevocationsRequest) -> PublishRevocationsResponse: trust::rpc::publish_revocations(trust);
     get_revocations(GetRevocationsRequest) -> GetRevocationsResponse: trust::rpc::get_revocations(trust);
     create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse: trust::rpc::create_token(trust);

@@ -53,8 +53,10 @@ use super::tasks::Tasks;
 use crate::api::query::QueryApi;
 use crate::api::{AdminApi, elb, lb_agent};
 use crate::config::Config;
+use crate::events::log::{EventLog, LogWriter, WRITER_SCHEDULE};
+use crate::events::recorder::{self, Recorder};
 use crate::health::activity::{self, ActivityHistory, ActivityLoop};
-use crate::health::backend_monitor::{self, BackendMonitor};
+use crate::health::backend_monitor::{self, BackendFailure, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
 use crate::health::reach::port_prober::{self, PortProber};
 use crate::health::reach::{self, ReachMonitor};
@@ -212,12 +214,22 @@ pub(super) fn start(
         credentials: Arc::clone(&credentials),
         logins: Logins::new(http_listener.as_ref(), config.address().ip()),
         audit: resources.audit,
+        events: EventLog::open(&config.data_dir, hafleet_state::now_ms()),
         traces,
         watch_slots: WatchSlots::default(),
     };
 
+    let (failure_sender, failures) = watch::channel(Vec::new());
+    let event_recorder = Recorder::new(
+        api.status.clone(),
+        api.dns.clone(),
+        failures,
+        api.events.clone(),
+    );
+    tasks.spawn_loop(event_recorder, recorder::SCHEDULE);
+    tasks.spawn_loop(LogWriter::new(api.events.clone()), WRITER_SCHEDULE);
     if let Some(proxy) = proxy {
-        spawn_haproxy_loops(&mut tasks, config, &api, proxy, stop);
+        spawn_haproxy_loops(&mut tasks, config, &api, proxy, failure_sender, stop);
     }
 
     // Start the loops that run on every node.
@@ -362,6 +374,7 @@ fn spawn_haproxy_loops(
     config: &Config,
     api: &AdminApi,
     proxy: Proxy,
+    failures: watch::Sender<Vec<BackendFailure>>,
     stop: &CancellationToken,
 ) {
     let cluster = &api.fleet.cluster;
@@ -389,6 +402,7 @@ fn spawn_haproxy_loops(
         cluster.clone(),
         activity.clone(),
         traffic,
+        failures,
     );
     tasks.spawn_loop(backend_monitor_loop, backend_monitor::SCHEDULE);
     let statistics = Arc::new(api.queries.clone());

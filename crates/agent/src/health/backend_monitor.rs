@@ -68,12 +68,29 @@ pub(crate) struct BackendMonitor {
     traffic: TrafficTracker,
     aborts: AbortTracker,
     saturation: SaturationTracker,
+    /// All failures at the last successful poll. Gossip carries only the worst.
+    failures: watch::Sender<Vec<BackendFailure>>,
+}
+
+/// A failure of a backend on this node, with all servers that are down.
+#[derive(Debug, Clone)]
+pub(crate) struct BackendFailure {
+    pub(crate) summary: DegradedBackend,
+    pub(crate) down_servers: Vec<DownServer>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct DownServer {
+    pub(crate) name: String,
+    pub(crate) cause: String,
+    /// When the server went down, in Unix milliseconds.
+    pub(crate) since_ms: i64,
 }
 
 /// The last known state of a backend.
 struct BackendSnapshot {
     fingerprint: [String; 4],
-    failure: Option<DegradedBackend>,
+    failure: Option<BackendFailure>,
     /// The backend's number of servers. `None` unless all servers were serving when their rows were last read.
     full_capacity: Option<u64>,
 }
@@ -110,6 +127,7 @@ impl BackendMonitor {
         cluster: Cluster,
         activity: ActivityHistory,
         traffic: TrafficTracker,
+        failures: watch::Sender<Vec<BackendFailure>>,
     ) -> Self {
         Self {
             inspector,
@@ -127,6 +145,7 @@ impl BackendMonitor {
             traffic,
             aborts: AbortTracker::default(),
             saturation: SaturationTracker::default(),
+            failures,
         }
     }
 
@@ -275,7 +294,10 @@ impl BackendMonitor {
         }
         let snapshot = BackendSnapshot {
             fingerprint: backend_fingerprint(backend),
-            failure,
+            failure: failure.map(|summary| BackendFailure {
+                summary,
+                down_servers: down_servers(&statuses, now_ms),
+            }),
             full_capacity: count_if_all_serving(backend, servers),
         };
         self.backends.insert(backend.proxy().to_owned(), snapshot);
@@ -332,7 +354,7 @@ impl BackendMonitor {
         let mut worst: Vec<_> = self
             .backends
             .values()
-            .filter_map(|snapshot| snapshot.failure.clone())
+            .filter_map(|snapshot| Some(snapshot.failure.as_ref()?.summary.clone()))
             .collect();
         for report in self.masked.reports() {
             match worst.binary_search_by(|failure| failure.backend.cmp(&report.backend)) {
@@ -503,8 +525,6 @@ fn backend_failure(
         return None;
     }
 
-    // `lastchg` is the number of seconds since the last state change.
-    let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     // An outage starts when the whole backend goes down. A partial failure starts when the first server goes
     // down. With `expected_up`, the latest server counts and is listed first, because the others may be intended.
     if expected_up.is_some() {
@@ -516,17 +536,13 @@ fn backend_failure(
         (_, Some(_)) => down_ages_s.next().unwrap_or_default(),
         (_, None) => down_ages_s.max().unwrap_or_default(),
     };
-    let failing_for_ms = i64::try_from(failing_for_s)
-        .unwrap_or_default()
-        .saturating_mul(1_000);
     Some(DegradedBackend {
         backend: backend.proxy().to_owned(),
         is_down: serving == 0,
         up,
         expected,
         cause: match down.first() {
-            Some(server) if server.row.status() == UNRESOLVED_STATUS => UNRESOLVED_CAUSE.to_owned(),
-            Some(server) => last_check_result(server.row),
+            Some(server) => down_cause(server.row),
             None if is_empty => NO_SERVERS_CAUSE.to_owned(),
             None if serving > 0 => TOO_FEW_SERVERS_CAUSE.to_owned(),
             // No health check has failed: all servers are draining or in maintenance.
@@ -537,7 +553,7 @@ fn backend_failure(
             .take(DegradedBackend::MAX_LISTED_SERVERS)
             .map(|server| server.row.service().to_owned())
             .collect(),
-        since_ms: now_ms.saturating_sub(failing_for_ms),
+        since_ms: seconds_before(now_ms, failing_for_s),
         ..DegradedBackend::default()
     })
 }
@@ -580,8 +596,31 @@ fn reported_counts(servers: &[ServerStatus<'_>]) -> ServerCounts {
     }
 }
 
-/// Formats a server's last check result, such as `Layer4 connection problem: Connection refused`.
-fn last_check_result(server: Row<'_>) -> String {
+fn down_servers(servers: &[ServerStatus<'_>], now_ms: i64) -> Vec<DownServer> {
+    let down = servers.iter().filter(|server| is_down(server.state));
+    let described = down.map(|server| DownServer {
+        name: server.row.service().to_owned(),
+        cause: down_cause(server.row),
+        since_ms: seconds_before(now_ms, state_age_s(server.row)),
+    });
+    described.collect()
+}
+
+/// Returns the number of seconds since the last state change of a server or backend.
+fn state_age_s(row: Row<'_>) -> u64 {
+    row.number("lastchg").unwrap_or_default()
+}
+
+fn seconds_before(now_ms: i64, seconds: u64) -> i64 {
+    let seconds = i64::try_from(seconds).unwrap_or_default();
+    now_ms.saturating_sub(seconds.saturating_mul(1_000))
+}
+
+/// Explains why a server is down, such as `Layer4 connection problem: Connection refused`.
+fn down_cause(server: Row<'_>) -> String {
+    if server.status() == UNRESOLVED_STATUS {
+        return UNRESOLVED_CAUSE.to_owned();
+    }
     let result = LastCheck::from_row(server).describe(": ");
     result.chars().take(MAX_CAUSE_CHARS).collect()
 }
@@ -622,6 +661,9 @@ impl Reconcile for BackendMonitor {
         // also sees the outages from the same poll.
         if has_responded {
             self.traffic.publish_report();
+            let snapshots = self.backends.values();
+            let failures = snapshots.filter_map(|snapshot| snapshot.failure.clone());
+            self.failures.send_replace(failures.collect());
         }
         let needs_fast_samples = has_responded && self.traffic.is_analysing();
         if Instant::now() < self.fast_poll_until || needs_fast_samples {

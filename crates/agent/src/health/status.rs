@@ -41,7 +41,7 @@ use tonic::{Request, Response, Status};
 
 use super::activity::ActivityHistory;
 use super::certificates::add_failing_certificate_names;
-use super::change_history::ChangeHistory;
+use super::change_history::{BackendChange, ChangeHistory};
 use super::teams::{add_owning_teams, team_statuses};
 use super::{HealthSnapshot, detect_problems};
 
@@ -190,6 +190,21 @@ impl StatusSource {
         view: &View,
         caller: Option<&CertificateDetails>,
     ) -> Vec<Problem> {
+        let find_change = |backend: &str, since_ms| self.history.change_before(backend, since_ms);
+        self.detect(view, caller, &find_change)
+    }
+
+    /// Like [`Self::problems`], but does not search the spec history for causes, which can mean parsing several specs.
+    pub(crate) fn unattributed_problems(&self, view: &View) -> Vec<Problem> {
+        self.detect(view, None, &|_, _| None)
+    }
+
+    fn detect(
+        &self,
+        view: &View,
+        caller: Option<&CertificateDetails>,
+        find_change: &dyn Fn(&str, i64) -> Option<BackendChange>,
+    ) -> Vec<Problem> {
         let spec_document = self
             .fleet
             .cluster
@@ -215,7 +230,7 @@ impl StatusSource {
                 let mut backends = spec.into_iter().flat_map(|spec| &spec.backends);
                 backends.any(|backend| backend.name == name && backend.mode == Mode::Http)
             },
-            find_change: &|backend, since_ms| self.history.change_before(backend, since_ms),
+            find_change,
             conflicts: &conflicts.concat(),
             vips: &vips,
             has_intermediate_ca: self.intermediate_ca().is_some(),

@@ -20,6 +20,8 @@ pub enum Capability {
     LargeFleets,
     /// The agent parses the spec fields that 0.6.0 added.
     Spec06,
+    /// The agent implements `ListEvents`.
+    Events,
     /// A capability of a later version.
     #[serde(other)]
     Unknown,
@@ -27,7 +29,7 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities that this version lists in `NodeReport::capabilities`.
-    pub const SUPPORTED: [Self; 9] = [
+    pub const SUPPORTED: [Self; 10] = [
         Self::UnlimitedAliases,
         Self::TrafficAnalysis,
         Self::Spec04,
@@ -37,6 +39,7 @@ impl Capability {
         Self::RequestOverrides,
         Self::LargeFleets,
         Self::Spec06,
+        Self::Events,
     ];
 
     /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`:

@@ -20,6 +20,8 @@ use tonic::{Request, Response, Status};
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for [`Peer::share_counts`].
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for [`Peer::events`]. It is short, because users read events while nodes are failing.
+const EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default timeout, which [`default_request`] sets.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -196,6 +198,18 @@ impl Peer {
         let mut peer = Self::for_node(cluster, &node)?;
         let response = peer.admin.list_audit(default_request(message)).await;
         peer.unpack(response).map(|log| log.records)
+    }
+
+    /// Fetches the events that `node` has recorded.
+    pub async fn events(
+        cluster: &Cluster,
+        node: NodeId,
+        message: v1::ListEventsRequest,
+    ) -> Result<v1::ListEventsResponse, String> {
+        let mut peer = Self::for_node(cluster, &node)?;
+        let request = request_with_timeout(message, EVENTS_TIMEOUT);
+        let response = peer.admin.list_events(request).await;
+        peer.unpack(response)
     }
 
     /// Fetches the DNS status of the peer, which must be the leader.
