@@ -20,6 +20,7 @@ use crate::commands::blocks::BlocklistArgs;
 use crate::commands::dashboard::DashboardArgs;
 use crate::commands::dns_args::DnsArgs;
 use crate::commands::elb::ElbCommand;
+use crate::commands::events::EventsArgs;
 use crate::commands::file::FileCommand;
 use crate::commands::init::InitArgs;
 use crate::commands::login::args::LoginArgs;
@@ -146,6 +147,8 @@ pub(crate) enum Command {
     Source(SourcesArgs),
     /// List and manage the fleet's DNS records
     Dns(DnsArgs),
+    /// Show past problems, server failures, failovers and changes
+    Events(EventsArgs),
     /// Show the audit log of changes and denied requests
     Audit(AuditArgs),
     /// Trace a request to its backend or to HAProxy's own response

@@ -256,6 +256,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Restore(args) => {
             Box::pin(commands::backup::restore::run(&args, target, printer)).await
         }
+        Command::Events(args) => commands::events::run(&args, target, printer).await,
         Command::Audit(args) => commands::audit::run(&args, target, printer).await,
         Command::Dashboard(args) => {
             Box::pin(commands::dashboard::run(&args, target, printer)).await

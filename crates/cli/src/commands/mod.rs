@@ -21,6 +21,7 @@ pub(crate) mod dns;
 pub(crate) mod dns_args;
 pub(crate) mod edit;
 pub(crate) mod elb;
+pub(crate) mod events;
 pub(crate) mod file;
 pub(crate) mod forget_fleet;
 pub(crate) mod health;

@@ -166,7 +166,7 @@ async fn filter_warning(args: &WatchArgs, target: &Target) -> Option<String> {
 }
 
 /// Formats `value` as one JSON line or one YAML document.
-fn format_record(printer: Printer, value: &impl Serialize) -> Result<String, Failure> {
+pub(super) fn format_record(printer: Printer, value: &impl Serialize) -> Result<String, Failure> {
     let value = serde_json::to_value(value).map_err(anyhow::Error::from)?;
     Ok(match printer.format() {
         Format::Yaml => format!(
