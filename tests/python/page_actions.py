@@ -13,7 +13,7 @@ from selenium.webdriver.common.by import By
 
 # In seconds, and generous because other tests share the machine.
 TIMEOUT = 60
-PAGES = ["fleet", "traffic", "routes", "backends", "spec", "blocks", "sources", "dns", "certificates", "members", "audit"]
+PAGES = ["fleet", "events", "traffic", "routes", "backends", "spec", "blocks", "sources", "dns", "certificates", "members", "audit"]
 FIND_BY_LABEL = """
 return [...document.querySelectorAll("button, a")].find((element) => element.checkVisibility() && element.innerText.trim() === arguments[0]);
 """

@@ -12,7 +12,7 @@ from pathlib import Path
 from browser import sign_in, start
 
 # The URL of each screenshot, by file name.
-PAGES = {page: page for page in ["fleet", "traffic", "routes", "backends", "spec", "sources", "dns", "certificates", "members", "audit"]}
+PAGES = {page: page for page in ["fleet", "events", "traffic", "routes", "backends", "spec", "sources", "dns", "certificates", "members", "audit"]}
 PAGES["backend"] = "backends?name=api"
 # The charts need ten minutes of traffic to fill.
 SECONDS = int(os.environ.get("SECONDS_OF_LOAD", "600"))

@@ -32,6 +32,11 @@ const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 /// The time for which the nodes' traffic samples ([`Activities`]) are cached.
 const ACTIVITY_TTL: Duration = Duration::from_secs(5);
 
+/// The number of events that a page fetches.
+const MAX_EVENTS: u32 = 300;
+/// How long an agent without events is not queried for them again. It audits each attempt as a denied request.
+const OLD_AGENT_TTL: Duration = Duration::from_secs(300);
+
 /// A failed call or a rejected form.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestError {
@@ -89,6 +94,8 @@ impl Snapshot {
 pub struct Cache {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
     activity: Mutex<CachedActivity>,
+    /// The recently fetched timelines, keyed by period and backend.
+    events: Mutex<BTreeMap<(Duration, String), CachedEvents>>,
     /// Derives error rates and response times from the counters of successive snapshots.
     performance: Mutex<PerformanceTracker>,
     /// The routing of the last spec that was loaded, with that spec's digest.
@@ -110,6 +117,12 @@ pub(crate) struct Routing {
 struct CachedActivity {
     fetched_at: Option<Instant>,
     by_node: Arc<Activities>,
+}
+
+#[derive(Debug)]
+struct CachedEvents {
+    expires_at: Instant,
+    timeline: Arc<v1::ListEventsResponse>,
 }
 
 /// A client that calls the fleet on behalf of one user.
@@ -201,6 +214,51 @@ impl FleetClient {
             by_node: Arc::new(activities),
         };
         Arc::clone(&cached.by_node)
+    }
+
+    /// Returns the fleet's events of the last `period`, oldest first. Unless `backend` is empty, omits the events that
+    /// concern only other backends.
+    pub(crate) async fn events(
+        &self,
+        period: Duration,
+        backend: &str,
+    ) -> Result<Arc<v1::ListEventsResponse>, RequestError> {
+        let key = (period, backend.to_owned());
+        let mut cache = self.cache.events.lock().await;
+        cache.retain(|_, cached| Instant::now() < cached.expires_at);
+        if let Some(cached) = cache.get(&key) {
+            return Ok(Arc::clone(&cached.timeline));
+        }
+        let request = v1::ListEventsRequest {
+            since: Some(period.into()),
+            backend: backend.to_owned(),
+            limit: MAX_EVENTS,
+            this_node_only: false,
+        };
+        let list = |mut admin: AdminClient<Connection>| async move {
+            match admin.list_events(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                result => result.map(|response| response.map(Some)),
+            }
+        };
+        let (timeline, ttl) = match self.call(list).await? {
+            Some(timeline) => (timeline, SNAPSHOT_TTL),
+            None => {
+                let reason = "all nodes: the connected agent is too old; upgrade it";
+                let timeline = v1::ListEventsResponse {
+                    missing: vec![reason.to_owned()],
+                    ..Default::default()
+                };
+                (timeline, OLD_AGENT_TTL)
+            }
+        };
+        let timeline = Arc::new(timeline);
+        let cached = CachedEvents {
+            expires_at: Instant::now() + ttl,
+            timeline: Arc::clone(&timeline),
+        };
+        cache.insert(key, cached);
+        Ok(timeline)
     }
 
     /// Queries the statistics of all load balancers.

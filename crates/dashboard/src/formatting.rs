@@ -89,6 +89,12 @@ pub(crate) fn time(at: Option<&ProtoTimestamp>) -> String {
     at.map_or_else(|| "–".to_owned(), |at| format_time(at, Timestamp::now()))
 }
 
+/// Like [`time`], with seconds: `14:24:07`.
+pub(crate) fn precise_time(at: Option<&ProtoTimestamp>) -> String {
+    let seconds = at.map(|at| format!(":{:02}", at.seconds.rem_euclid(60)));
+    time(at) + &seconds.unwrap_or_default()
+}
+
 fn format_time(at: Timestamp, now: Timestamp) -> String {
     let is_same =
         |pattern: &str| at.strftime(pattern).to_string() == now.strftime(pattern).to_string();

@@ -16,6 +16,7 @@ use crate::{DashboardUser, Session, notice, pages};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Fleet,
+    Events,
     Traffic,
     Routes,
     Backends,
@@ -30,8 +31,9 @@ pub(crate) enum Tab {
 
 impl Tab {
     /// Each tab with its URL path and its label.
-    const ALL: [(Self, &str, &str); 11] = [
+    const ALL: [(Self, &str, &str); 12] = [
         (Self::Fleet, "fleet", "Fleet"),
+        (Self::Events, "events", "Events"),
         (Self::Traffic, "traffic", "Traffic"),
         (Self::Routes, "routes", "Routes"),
         (Self::Backends, "backends", "Backends"),
@@ -102,6 +104,7 @@ impl Session {
         let mut fragments = LiveFragments::default();
         let (title, content) = match tab {
             Tab::Fleet => pages::fleet::page(&context, &mut fragments).await?,
+            Tab::Events => pages::events::page(&context, &mut fragments).await?,
             Tab::Traffic => pages::traffic::page(&context, &mut fragments, traffic),
             Tab::Routes => pages::routes::page(&context, &mut fragments).await?,
             Tab::Backends => pages::backends::page(&context, &mut fragments).await?,

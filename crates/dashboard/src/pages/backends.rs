@@ -66,6 +66,7 @@ pub(crate) async fn page(
     if let Some(backend) = backends.get(&name) {
         facts.extend(performance::facts(&backend.performance));
         facts.push(html! { a href={ "routes?find=" (url_encode(&name)) } { "Routes to it" } });
+        facts.push(html! { a href={ "events?backend=" (url_encode(&name)) } { "Its events" } });
         facts.push(traffic::backend_link(
             context,
             &name,

@@ -1,4 +1,4 @@
-//! The Fleet page: problems and their remedies, recent changes, traffic and nodes.
+//! The Fleet page: problems and their remedies, recent events, traffic and nodes.
 //!
 //! The page uses these CSS classes:
 //!
@@ -13,7 +13,7 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 
 use super::rollout::RolloutPanel;
-use super::{charts, drain_confirmation, recent_changes};
+use super::{charts, drain_confirmation, events};
 use crate::client::{Activities, RequestError, Snapshot};
 use crate::fields::url_encode;
 use crate::formatting;
@@ -26,7 +26,7 @@ pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
 ) -> Result<(String, Markup), RequestError> {
-    let recent = recent_changes::list(context).await?;
+    let recent = events::recent(context).await;
     let rollout = RolloutPanel::load(context).await;
     let snapshot = context.snapshot;
     let activity = context.session.fleet.activity(snapshot).await;
@@ -43,7 +43,7 @@ pub(crate) async fn page(
         div.columns.wide-left {
             (fragments.live("problems", problems(snapshot, context.has_role(Role::Admin))))
             section.panel aria-labelledby="events-title" {
-                header { h2 #events-title { "Recent changes" } " " a href="audit" { "View all" } }
+                header { h2 #events-title { "Recent events" } " " a href="events" { "View all" } }
                 (fragments.live("events", recent))
             }
         }
