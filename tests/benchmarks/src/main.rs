@@ -23,6 +23,7 @@ mod discovery;
 mod dns;
 mod elb;
 mod faults;
+mod history;
 mod idle;
 mod instructions;
 mod kubernetes;
@@ -118,12 +119,14 @@ enum Group {
     Kubernetes,
     /// Live traffic: the cost of capture, the latency of `tail`, the accuracy of `top`
     Traffic,
+    /// The history that nodes keep: the latency of `hafleet events`
+    History,
     /// Failed requests under faults of servers, requests and load, beside nginx, Caddy, Traefik and Envoy
     Faults,
 }
 
 impl Group {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Fleet,
         Self::Node,
         Self::Discovery,
@@ -143,6 +146,7 @@ impl Group {
         Self::Teams,
         Self::Kubernetes,
         Self::Traffic,
+        Self::History,
         Self::Faults,
     ];
 
@@ -183,6 +187,7 @@ impl Group {
                 results
             }
             Self::Limits => limits::measure(&arguments.part),
+            Self::History => history::measure(scale, &arguments.part),
             Self::Traffic => traffic::measure(scale, &arguments.part),
             Self::Faults => faults::measure(&arguments.part, &arguments.faults),
             Self::Kubernetes => kubernetes::measure(scale),
