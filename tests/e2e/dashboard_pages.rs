@@ -12,7 +12,7 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
 /// Runs `scenario` against the dashboard. The scenario receives `file` in the environment variable `FILE`.
-fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: Option<&Path>) {
+pub(crate) fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: Option<&Path>) {
     let Some(python) = python() else { return };
     let user = |name: &str, role: &str| fleet.ca().issue_user(name, role);
     let mut command = Command::new(python);

@@ -53,6 +53,8 @@ fn records_track_the_nodes_in_service() {
     // A drained node is removed, although its HAProxy is healthy.
     dns_fleet.run_node_command("drain", follower, &fleet.node_numbers());
     dns_fleet.wait_published(&others);
+    let cause = format!("n{follower} is drained");
+    crate::events::wait_event(fleet, "dns-changed", |event| event.cause == cause);
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
     dns_fleet.wait_published(&fleet.node_numbers());
 

@@ -47,6 +47,7 @@ mod drain;
 mod elastic_ips;
 mod elb;
 mod elb_ec2;
+mod events;
 mod examples;
 mod exit_codes;
 mod faults_under_load;

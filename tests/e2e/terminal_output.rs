@@ -45,6 +45,7 @@ fn output_fits_80_columns_without_truncation() {
         &["check", "health"],
         &["node", "show"],
         &["audit"],
+        &["events"],
         &["spec", "history"],
     ] {
         let lines = output_lines(&fleet, "xterm-256color", command);

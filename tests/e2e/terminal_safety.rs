@@ -90,6 +90,7 @@ fn untrusted_text_is_escaped() {
         (&["servers"], true),
         (&["overrides"], true),
         (&["audit"], true),
+        (&["events"], true),
         (&["spec", "history"], true),
         (&["check", "up", "app"], false),
         (

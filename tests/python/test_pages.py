@@ -212,6 +212,22 @@ def routes_and_traffic_details():
         assert browser.execute_script("return [...document.querySelectorAll('.scroll')].every((e) => e.scrollWidth <= e.clientWidth)")
 
 
+def past_incidents():
+    """The Events page explains the incidents of `tests/e2e/events.rs`, and a backend's page links to its own events."""
+    causes = [
+        "dropped its connections: signal: 9", "shop has no server up. Layer4 connection problem", "search/s2 is ejected",
+        "docs has no server up", "maint docs/s1: new disks", "Closed 1 connection to db",
+    ]
+    with dashboard(os.environ["OPERATOR"]) as url:
+        base = sign_in(browser, url)
+        wait_for(lambda: "started" in text("events"))
+        click("View all")
+        wait_for(lambda: all(cause in text("timeline") for cause in causes))
+        browser.get(f"{base}/backends?name=shop")
+        click("Its events")
+        wait_for(lambda: "shop/s1 is down" in text("timeline") and "docs has no server up" not in text("timeline"))
+
+
 # tests/e2e/dashboard_pages.rs selects scenarios by these keys.
 SCENARIOS = {
     "fit": pages_fit_every_screen,
@@ -219,6 +235,7 @@ SCENARIOS = {
     "act": forms_act_on_displayed_state,
     "protection": routes_and_traffic_details,
     "find": backend_search,
+    "incidents": past_incidents,
     "come_back": session_resumes_after_restart,
 }
 SCENARIOS[sys.argv[1]]()

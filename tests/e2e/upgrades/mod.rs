@@ -4,6 +4,7 @@
 
 mod all_features;
 mod downgrade;
+mod events;
 mod in_progress;
 mod parts;
 mod stored_data;

@@ -197,6 +197,9 @@ fn vip_fails_over_to_a_healthy_node() {
     let drained = fleet.client().run(&["node", "drain", &id]);
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
+    crate::events::wait_event(&fleet, "floating-ip-moved", |event| {
+        event.subject.starts_with(&format!("{ipv4_vip}/")) && event.cause.contains(&id)
+    });
     // Either backup may take over first. If it then holds both VIPs, one is rebalanced to the other backup. Wait until
     // every node reports the final holder. They cannot learn it later, because the partition below blocks its gossip.
     let second_holder = wait_for("the status gives the cause", FLEET_TIMEOUT, || {

@@ -1,0 +1,211 @@
+//! `hafleet events` and the dashboard explain incidents after they have ended.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use hafleet_api::v1::event::Phase;
+use hafleet_api::v1::{Event, ListEventsResponse};
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::{Fleet, disk, wait_for};
+
+use crate::dashboard_pages::run_browser_scenario;
+use crate::rollout_verdicts::start_load;
+
+pub(crate) fn timeline(fleet: &Fleet, arguments: &[&str]) -> ListEventsResponse {
+    let arguments = [&["events", "--output", "json"], arguments].concat();
+    fleet.client().run_until_success(&arguments).json()
+}
+
+/// Waits for an event of the type `id` that satisfies `predicate`.
+pub(crate) fn wait_event(fleet: &Fleet, id: &str, predicate: impl Fn(&Event) -> bool) -> Event {
+    wait_for(id, FLEET_TIMEOUT, || {
+        let events = timeline(fleet, &[]).events;
+        let found = events
+            .iter()
+            .find(|event| event.id == id && predicate(event));
+        let lines = events.iter().map(Event::description);
+        found.cloned().ok_or(Vec::from_iter(lines).join("\n"))
+    })
+}
+
+fn wait_recorded_by_all(fleet: &Fleet, id: &str, subject: &str, phase: Phase) {
+    wait_event(fleet, id, |event| {
+        let is_complete = event.recorded_by.len() == fleet.node_numbers().len();
+        event.subject == subject && event.phase() == phase && is_complete
+    });
+}
+
+fn start_server(fleet: &Fleet, port: u16, status: u16) -> BackendServer {
+    let response = format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
+    let address = SocketAddr::from((fleet.outside_address(), port));
+    BackendServer::start_with_response(fleet.outside(), address, response, Duration::ZERO)
+}
+
+/// The servers on port 8101 never fail.
+const SPEC: &str = "version: 1
+global: {threads: 1, hard_stop_after: 5s}
+frontends:
+  - {name: web, binds: [{address: node, port: 8080}], default_backend: search}
+  - {name: sql, mode: tcp, binds: [{address: node, port: 5432}], default_backend: db}
+backends:
+  - {name: shop, health_check: {type: tcp, interval: 200ms}, servers: [{name: s1, address: 10.77.0.1, port: 8102}]}
+  - name: search
+    resilient: true
+    health_check: {type: tcp, interval: 1s}
+    servers: [{name: s1, address: 10.77.0.1, port: 8101}, {name: s2, address: 10.77.0.1, port: 8103}]
+  - {name: docs, servers: [{name: s1, address: 10.77.0.1, port: 8101}]}
+  - {name: db, mode: tcp, servers: [{name: s1, address: 10.77.0.1, port: 8101}]}
+";
+
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn five_incidents_are_explained_after_they_end_and_the_agents_restart() {
+    let fleet = Fleet::builder().start();
+    let [_steady, shop, search] = [8101, 8102, 8103].map(|port| start_server(&fleet, port, 200));
+    fleet.apply_and_wait(1, SPEC);
+    let load = start_load(&fleet, &[1, 3]);
+    let run = |arguments: &[&str]| fleet.client().run(arguments).expect_code(0);
+
+    // 1. HAProxy crashes on one node.
+    let crashed_ms = now_ms();
+    fleet.node(2).wait_single_haproxy().kill();
+    wait_event(&fleet, "crash", |_| true);
+    // 2. The only server of `shop` stops.
+    let stopped_ms = now_ms();
+    drop(shop);
+    // 3. A server of `search` fails requests, but passes its health check.
+    drop(search);
+    let _search = start_server(&fleet, 8103, 503);
+    // 4. An operator takes the only server of `docs` out of service.
+    let maintained_ms = now_ms();
+    run(&["server", "maint", "docs/s1", "--yes", "-m", "new disks"]);
+    // 5. A reload ends a database session.
+    let address = SocketAddr::from((fleet.node(2).address(), 5432));
+    let _session = wait_for("HAProxy has restarted", FLEET_TIMEOUT, || {
+        fleet.outside().run(|| TcpStream::connect(address))
+    });
+    run(&["node", "reload", "n2"]);
+    let cut_ms = now_ms() + 5_000;
+
+    for backend in ["shop", "docs"] {
+        wait_recorded_by_all(&fleet, "backend-down", backend, Phase::Started);
+    }
+    wait_event(&fleet, "server-ejected", |_| true);
+    run(&["server", "maint", "search/s2"]);
+    let _shop = start_server(&fleet, 8102, 200);
+    run(&["server", "ready", "docs/s1"]);
+    wait_event(&fleet, "hard-stop", |_| true);
+    for backend in ["shop", "docs"] {
+        wait_recorded_by_all(&fleet, "backend-down", backend, Phase::Ended);
+    }
+    wait_event(&fleet, "server-ejected", |event| {
+        event.phase() == Phase::Ended
+    });
+    drop(load);
+    for number in fleet.node_numbers() {
+        fleet.restart_agent(number);
+    }
+    fleet.wait_formed();
+
+    let ListEventsResponse {
+        events, missing, ..
+    } = timeline(&fleet, &["--since", "2h"]);
+    let table = run(&["events", "--since", "2h"]).stdout;
+    println!("{table}");
+    assert_eq!(missing, [""; 0]);
+    let incidents = [
+        ("crash", "", "n2", crashed_ms, "SIGKILL"),
+        (
+            "backend-down",
+            "shop",
+            "n1 n2 n3",
+            stopped_ms,
+            "Connection refused",
+        ),
+        (
+            "server-ejected",
+            "search",
+            "n",
+            stopped_ms,
+            "search/s2 is ejected",
+        ),
+        (
+            "backend-down",
+            "docs",
+            "n1 n2 n3",
+            maintained_ms,
+            "in maintenance",
+        ),
+        ("hard-stop", "db", "n2", cut_ms, "Closed 1 connection to db"),
+    ];
+    for (id, backend, nodes, started_ms, cause) in incidents {
+        let starts = Vec::from_iter(events.iter().filter(|event| {
+            event.id == id && event.backends.concat() == backend && event.phase() != Phase::Ended
+        }));
+        let start = starts
+            .first()
+            .unwrap_or_else(|| panic!("no {id} of {backend}"));
+        assert!(starts.len() == 1 || id == "server-ejected", "{starts:?}");
+        assert!(start.at_ms().abs_diff(started_ms) < 8_000, "{start:?}");
+        assert!(start.node_ids.join(" ").starts_with(nodes), "{start:?}");
+        assert!(start.description().contains(cause), "{start:?}");
+        assert!(table.contains(&start.description()), "{start:?}");
+    }
+    assert!(table.contains("by ada (admin): maint docs/s1: new disks"));
+    let of_shop = run(&["events", "--backend", "shop"]).stdout;
+    assert!(of_shop.contains("shop/s1 is down") && of_shop.contains("SIGKILL"));
+    assert!(!of_shop.contains("docs has no server up"), "{of_shop}");
+    run_browser_scenario(&fleet, "incidents", None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn events_are_logged_and_followed_on_a_full_disk() {
+    let fleet = Fleet::builder().nodes(1).small_disks().start();
+    let [_steady, shop, _search] = [8101, 8102, 8103].map(|port| start_server(&fleet, port, 200));
+    fleet.apply_and_wait(1, SPEC);
+    wait_event(&fleet, "spec-changed", |event| {
+        event.author == "ada (admin)"
+    });
+    // Without the file, not even a partly used block has room.
+    let data_dir = fleet.node(1).settings().data_dir();
+    wait_for("the events are saved", FLEET_TIMEOUT, || {
+        std::fs::remove_file(data_dir.join("events.jsonl"))
+    });
+    disk::fill(&data_dir);
+    drop(shop);
+
+    fleet.ca().issue_user("vera", "viewer");
+    let (viewer, outage) = (fleet.client_as("vera", &[1]), "shop has no server up");
+    let followed = viewer.run_until_output(&["events", "--follow"], outage);
+    assert_eq!(followed.stdout.matches("Spec ").count(), 1, "{followed}");
+    assert!(followed.stdout.contains(outage), "{followed}");
+    fleet.node(1).wait_logged(outage);
+    fleet.node(1).wait_logged("new events stay in memory");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn healthy_fleet_is_quiet_and_a_hung_node_is_named() {
+    let (fleet, _) = Fleet::start_serving();
+    let spec_change = wait_event(&fleet, "spec-changed", |event| event.recorded_by.len() == 3);
+    let events = timeline(&fleet, &[]).events;
+    let mut later = events
+        .iter()
+        .filter(|event| event.at_ms() >= spec_change.at_ms());
+    assert!(
+        later.all(|event| ["info", "ended"].contains(&event.label())),
+        "{events:#?}"
+    );
+
+    fleet.suspend_agent(3);
+    let output = fleet.client_for(1).run(&["events"]).expect_code(0);
+    assert!(output.stdout.contains(&spec_change.summary), "{output}");
+    output.expect_stderr(&["events are missing from n3: "]);
+    fleet.resume_agent(3);
+}
