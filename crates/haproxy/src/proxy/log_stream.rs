@@ -8,9 +8,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::Inspector;
@@ -45,30 +43,20 @@ impl Inspector {
     /// connection keeps the old process alive for a few more seconds. The old process's idle connections to backend
     /// servers therefore also stay open for that time.
     pub async fn follow_logs(&self, mut last_timestamp: String, lines: mpsc::Sender<LogEvent>) {
-        let mut active = self.watch_active();
-        let mut newest_followed = None;
-        let mut followers = JoinSet::new();
-        loop {
-            let current = active.borrow_and_update().clone();
-            if let Some(current) =
-                current.filter(|current| newest_followed != Some(current.process))
-            {
-                newest_followed = Some(current.process);
-                let follower = LogFollower {
-                    process: current.process,
-                    socket: current.socket,
-                    active: self.watch_active(),
-                    // Only the first follower skips lines. Later followers read new processes, whose lines are all new.
-                    last_timestamp: std::mem::take(&mut last_timestamp),
-                    lines: lines.clone(),
-                };
-                followers.spawn(follower.follow());
-            }
-            tokio::select! {
-                changed = active.changed() => if changed.is_err() { return },
-                Some(_) = followers.join_next() => {}
-                () = lines.closed() => return,
-            }
+        let followers = self.for_each_process(|current| {
+            let follower = LogFollower {
+                process: current.process,
+                socket: current.socket,
+                active: self.watch_active(),
+                // Only the first follower skips lines. Later followers read new processes, whose lines are all new.
+                last_timestamp: std::mem::take(&mut last_timestamp),
+                lines: lines.clone(),
+            };
+            follower.follow()
+        });
+        tokio::select! {
+            () = followers => {}
+            () = lines.closed() => {}
         }
     }
 }
@@ -97,10 +85,9 @@ impl LogFollower {
 
     /// Forwards log lines until the process has served its last client or the receiver is dropped.
     async fn forward_lines(&mut self) -> io::Result<()> {
-        let stream = UnixStream::connect(&self.socket).await?;
         let active = self.active.clone();
         // With `-w`, `show events` waits for new lines after it has sent the buffered ones.
-        let mut ring = RingReader::follow(stream, "buf0 -w", self.process, active).await?;
+        let mut ring = RingReader::follow(&self.socket, "buf0 -w", self.process, active).await?;
         // HAProxy first replays its buffer. During the replay, skip the lines that were already delivered. After the
         // replay, forward every line regardless of its timestamp. New lines can be out of order, because threads log
         // concurrently and the clock can change.

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use hafleet_model::with_causes;
-use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -123,11 +122,10 @@ impl Tap {
 
     /// Attaches to the end of the ring, because earlier records belong to an earlier capture.
     async fn open_ring(&self) -> io::Result<RingReader> {
-        let stream = UnixStream::connect(&self.socket).await?;
         // For `show events`, `-w` waits for new records and `-n` skips the existing ones.
         let arguments = format!("{CAPTURE_RING} -w -n");
         let active = self.inspector.watch_active();
-        let mut ring = RingReader::follow(stream, &arguments, self.process, active).await?;
+        let mut ring = RingReader::follow(&self.socket, &arguments, self.process, active).await?;
         // HAProxy sends an empty line once it has attached. Wait for that line, or the first records would be missed.
         timeout(LEASE_DURATION, ring.next_lines()).await??;
         Ok(ring)
