@@ -203,9 +203,11 @@ const ADMIN_METHODS: Methods = &[
     // They are `LOCAL` because the node calls the leader directly.
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
-    // For the next two methods, a node checks team grants against its own copy of the spec, so they need no leader.
+    // For the next four methods, a node checks team grants against its own copy of the spec, so they need no leader.
     ("WatchTraffic", OPERATOR_OR_TEAM, LOCAL),
     ("WatchNodeTraffic", OPERATOR_OR_TEAM, NODE_IN_FIELD_1),
+    ("ListFailedRequests", OPERATOR_OR_TEAM, LOCAL),
+    ("ListNodeFailedRequests", OPERATOR_OR_TEAM, NODE_IN_FIELD_1),
     ("GetTrace", VIEWER, LOCAL),
     ("ListAudit", OPERATOR, LOCAL),
     ("ListEvents", VIEWER, LOCAL),

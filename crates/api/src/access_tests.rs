@@ -142,7 +142,8 @@ fn only_known_methods_leave_authorization_to_their_handlers() {
     let deferred = deferred.filter(|(_, rule, _)| matches!(rule, AccessRule::RoleOrTeam(_)));
     let names = deferred.map(|(name, _, handled_by)| {
         let is_on_leader = matches!(handled_by, HandledBy::Leader { .. });
-        assert_eq!(is_on_leader, !name.starts_with("Watch"), "{name}");
+        let is_read = name.starts_with("Watch") || name.starts_with("List");
+        assert_eq!(is_on_leader, !is_read, "{name}");
         *name
     });
     assert_eq!(
@@ -156,7 +157,9 @@ fn only_known_methods_leave_authorization_to_their_handlers() {
             "SetServerWeight",
             "SetMaintenance",
             "WatchTraffic",
-            "WatchNodeTraffic"
+            "WatchNodeTraffic",
+            "ListFailedRequests",
+            "ListNodeFailedRequests"
         ]
     );
 }

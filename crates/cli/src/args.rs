@@ -161,7 +161,7 @@ pub(crate) enum Command {
     Dashboard(DashboardArgs),
     /// Watch nodes, backends, servers and top clients in real time
     Top(TopArgs),
-    /// Stream live requests from all load balancers
+    /// Stream live requests, or show recent failed ones
     Tail(TailArgs),
     /// Create a support bundle for a bug report, without secrets
     Support(SupportArgs),

@@ -109,6 +109,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         &[
             "hafleet tail --host shop.example.com --status 5xx",
             "hafleet tail --backend web --slower 500ms --output json",
+            "hafleet tail --since 1h --client 203.0.113.7",
         ],
     ),
     ("top clients", &["hafleet top clients --path /login"]),

@@ -154,7 +154,7 @@ macro_rules! stub_admin {
                 &self,
                 request: Request<v1::WatchTrafficRequest>,
             ) -> Result<Response<Self::WatchTrafficStream>, Status> {
-                let filter = hafleet_api::traffic::Filter::parse(request.get_ref())?;
+                let filter = hafleet_api::traffic::Filter::parse(request.get_ref().filter.as_ref())?;
                 // Only check that matching does not panic.
                 filter.matches(&v1::CapturedRequest::default());
                 Ok(Response::new(stream::empty().boxed()))
@@ -203,6 +203,8 @@ stub_admin! {
     {
         get_status(GetStatusRequest) -> FleetStatus;
         get_node(GetNodeRequest) -> NodeDetail;
+        list_failed_requests(ListFailedRequestsRequest) -> FailedRequests;
+        list_node_failed_requests(ListNodeFailedRequestsRequest) -> FailedRequests;
         render_spec(RenderSpecRequest) -> RenderSpecResponse;
         get_route(GetRouteRequest) -> GetRouteResponse;
         plan_spec(PlanSpecRequest) -> PlanSpecResponse;

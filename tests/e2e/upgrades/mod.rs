@@ -5,6 +5,7 @@
 mod all_features;
 mod downgrade;
 mod events;
+mod failed_requests;
 mod in_progress;
 mod parts;
 mod stored_data;

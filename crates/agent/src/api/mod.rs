@@ -30,6 +30,7 @@ use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_controllers::members::departure;
 use hafleet_controllers::members::leave::{self, LeaveSignal};
 use hafleet_controllers::rate_limits::counts::FleetCounts;
+use hafleet_controllers::traffic::failures;
 use hafleet_controllers::traffic::rpc::{self as traffic, UpdateStream, WatchSlots};
 use hafleet_controllers::{blocklist, discovery, dns, overrides, rate_limits};
 use hafleet_dataplane::{LocalNode, rpc as node_rpc};
@@ -218,6 +219,8 @@ rpc_table! {
     plan_dns(PlanDnsRequest) -> PlanDnsResponse: dns::rpc::plan(fleet, dns);
     adopt_dns(AdoptDnsRequest) -> AdoptDnsResponse: dns::rpc::adopt(fleet, dns);
     release_dns(ReleaseDnsRequest) -> ReleaseDnsResponse: dns::rpc::release(fleet, dns);
+    list_failed_requests(ListFailedRequestsRequest) -> FailedRequests: failures::list(fleet, credentials, client());
+    list_node_failed_requests(ListNodeFailedRequestsRequest) -> FailedRequests: failures::list_node(local, credentials);
     get_trace(GetTraceRequest) -> GetTraceResponse: traces::get(fleet, traces);
     list_audit(ListAuditRequest) -> ListAuditResponse: audit::list(fleet, audit);
     list_events(ListEventsRequest) -> ListEventsResponse: events::rpc::list(fleet, events);

@@ -392,6 +392,10 @@ fn spawn_haproxy_loops(
         ResilienceLoop::new(renderer.inspector.clone()),
         resilience::SCHEDULE,
     );
+    tasks.spawn(
+        "failed requests",
+        renderer.inspector.clone().record_failures(),
+    );
 
     let monitor = api.queries.monitor.clone();
     let traffic = TrafficTracker::open(api.fleet.clone(), monitor, &config.data_dir);

@@ -28,8 +28,8 @@ pub struct Filter {
 impl Filter {
     /// # Errors
     /// Returns [`Failure::InvalidArgument`] for a field that is malformed or could never match.
-    pub fn parse(request: &v1::WatchTrafficRequest) -> Result<Self, Failure> {
-        let fields = request.filter.clone().unwrap_or_default();
+    pub fn parse(fields: Option<&v1::TrafficFilter>) -> Result<Self, Failure> {
+        let fields = fields.cloned().unwrap_or_default();
         let host = &fields.host;
         let path = &fields.path_prefix;
         if host.contains('/') || host.strip_prefix("*.").unwrap_or(host).contains('*') {
@@ -70,6 +70,12 @@ impl Filter {
             && self.client.is_none_or(has_client)
             && self.matches_server(request)
             && self.matches_host(&request.host)
+    }
+
+    /// Returns whether a request with a 5xx status can match.
+    pub fn admits_failures(&self) -> bool {
+        let is_5xx = |range: &RangeInclusive<u32>| range.start() / 100 == 5;
+        self.statuses.is_empty() || self.statuses.iter().any(is_5xx)
     }
 
     /// Checks the `server` condition, which is either `BACKEND/SERVER`, or `SERVER` to match in any backend.

@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use super::access::Access;
 use super::ranking::rank;
 use super::request_queue::RequestQueue;
-use super::{FLUSH_INTERVAL, REPORT_INTERVAL};
+use super::{FLUSH_INTERVAL, REPORT_INTERVAL, UNREACHABLE, selected_nodes};
 
 const DEFAULT_ROWS: usize = 20;
 /// How long the first update waits for all nodes to respond.
@@ -159,24 +159,12 @@ impl<A: Admin> FleetWatch<A> {
     /// Starts a reader for each new node, and stops the readers of nodes that have left the fleet.
     fn follow_membership(&mut self) {
         let context = &self.context;
-        let view = context.fleet.view();
-        let selected = &context.options.node_ids;
-        // By default, watch each node that is live or counts toward the quorum. Skip witnesses, which run no HAProxy.
-        let members = view
-            .members
-            .iter()
-            .filter(|member| match selected.is_empty() {
-                true => {
-                    !member.report.is_witness && (member.is_counted || member.liveness.is_live())
-                }
-                false => selected.contains(&member.report.id.to_string()),
-            });
-        let watched: Vec<_> = members.map(|member| &member.report.id).collect();
+        let watched = selected_nodes(&context.fleet, &context.options.node_ids);
 
         let mut inbox = context.inbox.lock();
-        inbox.nodes.retain(|id, _| watched.contains(&id));
-        self.readers.retain(|id, _| watched.contains(&id));
-        for id in watched {
+        inbox.nodes.retain(|id, _| watched.contains(id));
+        self.readers.retain(|id, _| watched.contains(id));
+        for id in &watched {
             if self.readers.contains_key(id) {
                 continue;
             }
@@ -197,7 +185,7 @@ impl Context {
             let Err(error) = Box::pin(self.read_stream(&mut client, &id)).await;
             let reason = match error.code() {
                 Code::PermissionDenied | Code::ResourceExhausted => error.message(),
-                _ => "the agent is unreachable; see `hafleet status`",
+                _ => UNREACHABLE,
             };
             tracing::debug!(node = %id, %error, "traffic stream failed");
             if let Some(node) = self.inbox.lock().nodes.get_mut(&id) {

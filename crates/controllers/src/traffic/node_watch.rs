@@ -137,7 +137,7 @@ fn ranking_key(rank_by: v1::TrafficKey, request: &v1::CapturedRequest) -> Option
     }
 }
 
-fn to_message(record: &RequestRecord, node_id: &str) -> v1::CapturedRequest {
+pub(super) fn to_message(record: &RequestRecord, node_id: &str) -> v1::CapturedRequest {
     let started_at = UNIX_EPOCH + Duration::from_micros(record.started_at_us);
     v1::CapturedRequest {
         time: Some(precise_timestamp(started_at)),
@@ -157,6 +157,7 @@ fn to_message(record: &RequestRecord, node_id: &str) -> v1::CapturedRequest {
         server: record.server.clone().unwrap_or_default(),
         content_length: record.content_length,
         grpc_status: record.grpc_status,
+        request_id: record.request_id.clone().unwrap_or_default(),
         one_in: record.one_in,
         queue_ms: record.queue_ms,
         connect_ms: record.connect_ms,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use hafleet_api::call::{RpcResult, audit_context, caller, required, validate_node_id};
+use hafleet_api::call::{RpcResult, audit_context, caller, validate_node_id};
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::traffic::Filter;
 use hafleet_api::v1::admin_server::Admin;
@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::access::Access;
 use super::fleet_watch::FleetWatch;
 use super::node_watch::NodeWatch;
+use super::validate_nodes;
 
 /// The maximum number of concurrent watches of one node's traffic.
 const MAX_WATCHES: usize = 8;
@@ -63,12 +64,7 @@ pub fn watch<A: Admin>(
     let options = request.get_ref();
     // Discard the parsed filter, because each node applies the filter itself.
     let (_, access) = validate_and_authorize(fleet, credentials, request, options)?;
-    for node_id in &options.node_ids {
-        let node = required("node_ids", node_id)?;
-        if !fleet.is_member(&node) {
-            return Err(Failure::UnknownNode(node).into());
-        }
-    }
+    validate_nodes(fleet, &options.node_ids)?;
     let caller = caller(request)?.clone();
     let watch = FleetWatch::new(fleet.clone(), client, caller, options.clone(), access);
     let updates = stream::unfold(watch, |mut watch| async {
@@ -102,7 +98,7 @@ fn validate_and_authorize<T>(
     options: &v1::WatchTrafficRequest,
 ) -> Result<(Filter, Access), Status> {
     let caller = caller(request)?;
-    let filter = Filter::parse(options)?;
+    let filter = Filter::parse(options.filter.as_ref())?;
     audit_context(request).set_subject(audit_subject(options, &filter));
     let access = Access::new(fleet, credentials, caller)?;
     let is_restricted_to_teams = !access.teams.is_empty();

@@ -15,7 +15,7 @@ use super::proxies::{self, ConvertedProxy, InheritedSettings};
 use super::tls::TlsContext;
 use super::words::{are_literal, has_variable_keyword, is_listed, mentions};
 use super::{ImportNote, SectionName};
-use crate::render::CAPTURE_RING;
+use crate::render::is_capture_ring;
 use crate::text::{Inheritance, Section, keyword, plain_words};
 
 /// The keywords that only a named `defaults` section can have. The spec's `defaults` section has no name.
@@ -262,8 +262,8 @@ impl<'t> ImportDraft<'t> {
             match section.kind() {
                 // The kind is empty for the lines before the first section.
                 "" | "global" => {}
-                // Drop the capture ring, because rendering the spec adds it again.
-                "ring" if section.name() == Some(CAPTURE_RING) => {}
+                // Drop the capture rings, because rendering the spec adds them again.
+                "ring" if section.name().is_some_and(is_capture_ring) => {}
                 "defaults" if Some(index) == self.base => {}
                 "frontend" | "backend" => match self.convert_proxy(index, inherited) {
                     Ok(proxy) => {

@@ -19,7 +19,8 @@ use super::tls::{OBSOLETE_OPTIONS, TlsContext};
 use super::words::{as_strs, words};
 use super::{SectionName, depends_on_server_order, http_check, may_enable_consistent_hashing};
 use crate::render::{
-    CAPTURE_RING, TUNNEL_RULES, is_blocklist_line, is_capture_line, is_maintenance_line,
+    TUNNEL_RULES, is_blocklist_line, is_capture_line, is_capture_ring, is_maintenance_line,
+    request_id,
 };
 use crate::text::{Inheritance, Section};
 
@@ -57,7 +58,7 @@ impl NormalizedConfig {
         let mut inheritance = Inheritance::<NormalizedSection>::default();
         for section in sections {
             let (kind, name) = (section.kind(), SectionName::from(section));
-            if section.header == ["ring", CAPTURE_RING] {
+            if kind == "ring" && section.name().is_some_and(is_capture_ring) {
                 continue;
             }
             let mut normalized = match kind {
@@ -115,6 +116,7 @@ impl NormalizedSection {
         if is_blocklist_line(&line)
             || is_capture_line(&line)
             || is_maintenance_line(&line)
+            || request_id::is_rule(&line)
             || TUNNEL_RULES.contains(&line.as_str())
         {
             return;
@@ -144,7 +146,8 @@ impl NormalizedSection {
                 self.set("cookie", format!("{name} {}", options.join(" ")));
             }
             [
-                "mode" | "balance" | "maxconn" | "nbthread" | "user" | "group" | "default_backend",
+                "mode" | "balance" | "maxconn" | "nbthread" | "user" | "group" | "default_backend"
+                | "unique-id-format",
                 values @ ..,
             ] => {
                 self.set(word_strs[0], values.join(" "));

@@ -11,7 +11,7 @@ use super::tls::TlsContext;
 use super::words::{are_literal, as_strs, has_variable, words};
 use super::{depends_on_server_order, global_defaults, http_check, may_enable_consistent_hashing};
 use crate::render::algorithm;
-use crate::render::is_capture_line;
+use crate::render::{is_capture_line, request_id};
 use crate::text::Section;
 
 /// The settings that affect a proxy's conversion and that can be inherited from `defaults`.
@@ -96,12 +96,23 @@ pub(super) fn convert_frontend(
     fields.insert("binds".into(), Value::Null);
     let mut binds = Vec::new();
     let mut notes = Vec::new();
+    let has_line = |expected| lines.iter().any(|(line, _)| line.trim() == expected);
+    let has_request_id = request_id::RULES.into_iter().all(has_line);
+    if has_request_id {
+        fields.insert("request_id".into(), true.into());
+    }
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
         let is_converted = match words.as_slice() {
             ["mode", _] => true,
             // Drop traffic capture rules, because hafleet generates them.
             _ if is_capture_line(line) => true,
+            _ if has_request_id && request_id::is_rule(line.trim()) => true,
+            _ if has_request_id && line.trim() == request_id::FORMAT => true,
+            ["unique-id-header", ..] => {
+                notes.push("`unique-id-header` is kept as a raw line; `request_id: true` would also replace a client's value, and send the ID to the client".to_owned());
+                false
+            }
             ["bind", addresses, ..] => {
                 let converted = ParsedBind::new(&owned_words[1..], tls).and_then(|bind| {
                     if bind.assumes_dual_stack(&words) {

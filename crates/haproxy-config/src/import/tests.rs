@@ -53,6 +53,37 @@ fn proxy_protocol_options_become_fields() {
 }
 
 #[test]
+fn generated_request_id_rules_become_a_field() {
+    for log in [json!(null), json!({"target": "/dev/log"})] {
+        let frontend = json!({"name": "web", "binds": [{"port": 80}], "request_id": true, "log": log, "default_backend": "app"});
+        let spec = json!({"version": 1, "frontends": [frontend], "backends": [{"name": "app"}]});
+        let import = imported(&render_body(&spec, &node(), &InProcess).unwrap());
+        assert_eq!(value_at(&import, "/frontends/0/request_id"), true);
+        let text = import.spec.to_string();
+        assert!(
+            !text.contains("unique-id") && !text.contains("hafleet_failure"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn other_request_id_rules_and_header_captures_stay_raw() {
+    let raw = [
+        "unique-id-format %[uuid()]",
+        "unique-id-header X-Request-ID",
+        "capture request header Host len 255",
+    ];
+    let import = imported(&format!(
+        "{DEFAULTS}frontend web\n bind :80\n {}\n default_backend app\nbackend app\n",
+        raw.join("\n ")
+    ));
+    assert_eq!(value_at(&import, "/frontends/0/raw"), &json!(raw));
+    assert_eq!(import.spec.pointer("/frontends/0/request_id"), None);
+    assert!(import.notes[0].message.contains("`request_id: true`"));
+}
+
+#[test]
 fn missing_header_timeout_stays_disabled() {
     let defaults = DEFAULTS.replace("\ttimeout http-request 10s\n", "");
     let import = imported(&format!(

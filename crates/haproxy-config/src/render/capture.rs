@@ -5,11 +5,12 @@
 //! value N means "sample one request in N". The agent adds leases at runtime, so the map's file stays empty.
 //!
 //! A record is a JSON array of strings. Its format string uses no log aliases such as `%Tr`, because they would make
-//! HAProxy delay the user's log lines.
+//! HAProxy delay the user's log lines. The rules of [`failure_capture`] need no lease, and write to a second ring.
 
 use hafleet_model::Spec;
 use hafleet_model::spec::{Diagnostic, Frontend, Mode};
 
+use super::failure_capture::{self, FAILURE_RING, HeaderStore};
 use super::lines::Lines;
 use crate::text::{Inheritance, keyword, plain_words, sections};
 use crate::version::Version;
@@ -23,7 +24,11 @@ pub const CAPTURE_RING: &str = "hafleet_capture";
 /// The spec field to which errors in the generated lines are attributed.
 const SPEC_PATH: &str = "traffic_capture";
 
-const RING_SETTINGS: [&str; 3] = ["format raw", "maxlen 8192", "size 1048576"];
+/// The name and the settings of each ring.
+const RINGS: [(&str, [&str; 3]); 2] = [
+    (CAPTURE_RING, ["format raw", "maxlen 8192", "size 1048576"]),
+    (FAILURE_RING, failure_capture::RING_SETTINGS),
+];
 
 /// Starts the record. It saves the request's fields in a variable before other rules can rewrite them.
 ///
@@ -44,8 +49,15 @@ const RESPONSE_FIELDS: &str = r#""%[date(0,us)]","%[src]","%[status]","%[fe_name
 
 const TIMER_FIELDS: &str = r#","%[req.timer.queue]","%[bc.timer.connect]","%[res.timer.hdr]","%[txn.conn_retries]","%[txn.sess_term_state]""#;
 
-/// Comes last, so that the other fields have the same positions as in hand-written rules that lack it.
-const GRPC_FIELD: &str = r#","%[res.hdr_val(grpc-status)]""#;
+/// These come last, so that the other fields have the same positions as in hand-written rules that lack them.
+const LAST_FIELDS: &str = r#","%[res.hdr_val(grpc-status)]","%[unique-id,bytes(0,128),json]""#;
+
+/// The record's first five fields, as [`REQUEST_RULE`] has saved them.
+const SAVED_FIELDS: &str = "%[var(txn.hafleet_capture)]";
+
+/// Ends the frontend's response rules for a request that has nothing to record, which costs less than to evaluate them.
+const SKIP_RULE: &str =
+    "http-after-response allow if { status lt 500 } !{ var(txn.hafleet_capture) -m found }";
 
 const FORMAT_ACTION: &str = "http-after-response set-var-fmt(txn.hafleet_capture)";
 const IF_SAMPLED: &str = "if { var(txn.hafleet_capture) -m found }";
@@ -83,50 +95,82 @@ impl CaptureLevel {
 
     /// Disables capture for a TCP frontend, or if the frontend's raw lines already contain the capture rules.
     pub(super) fn for_frontend(self, frontend: &Frontend) -> Self {
-        let has_rules = frontend.raw.iter().any(|text| is_capture_line(text));
+        let has_rules = frontend.raw.iter().any(|text| is_live_line(text));
         match frontend.mode == Mode::Http && !has_rules {
             true => self,
             false => Self::Off,
         }
     }
 
-    pub(super) fn request_rule(self) -> Option<&'static str> {
-        (self != Self::Off).then_some(REQUEST_RULE)
-    }
-
-    fn record_format(self) -> Option<String> {
-        let timers = match self {
-            Self::Off => return None,
-            Self::Basic => "",
-            Self::WithTimers => TIMER_FIELDS,
-        };
-        Some(format!(
-            "[%[var(txn.hafleet_capture)],{RESPONSE_FIELDS}{timers}{GRPC_FIELD}]"
-        ))
-    }
-
-    /// Returns the ring section, for a template or a hand-written configuration.
-    pub fn ring_text(self) -> String {
+    pub(super) fn request_rules(self, headers: HeaderStore) -> Vec<&'static str> {
         match self {
-            Self::Off => String::new(),
-            _ => format!("ring {CAPTURE_RING}\n    {}", RING_SETTINGS.join("\n    ")),
+            Self::Off => Vec::new(),
+            _ => [&[REQUEST_RULE][..], &headers.request_rules()].concat(),
         }
     }
 
-    /// Returns the rules of an HTTP frontend, for a template or a hand-written configuration.
-    pub fn rules_text(self) -> String {
-        self.record_format().map_or_else(String::new, |format| {
-            format!("{REQUEST_RULE}\n{FORMAT_ACTION} '{format}' {IF_SAMPLED}\n{WRITE_RULE}")
-        })
+    fn record_format(self, request_fields: &str) -> String {
+        let timers = match self {
+            Self::WithTimers => TIMER_FIELDS,
+            Self::Basic | Self::Off => "",
+        };
+        format!("[{request_fields},{RESPONSE_FIELDS}{timers}{LAST_FIELDS}]")
+    }
+
+    /// Returns the ring sections, for a template or a hand-written configuration.
+    pub fn ring_text(self) -> String {
+        let section = |(name, settings): (&str, [&str; 3])| {
+            format!("ring {name}\n    {}", settings.join("\n    "))
+        };
+        match self {
+            Self::Off => String::new(),
+            _ => RINGS.map(section).join("\n"),
+        }
+    }
+
+    /// Returns the rules of an HTTP frontend, for a template or a hand-written configuration. The rules for failed
+    /// requests are left out unless the configuration `has_failure_ring`.
+    pub fn rules_text(self, has_failure_ring: bool) -> String {
+        if self == Self::Off {
+            return String::new();
+        }
+        let format = self.record_format(SAVED_FIELDS);
+        let live = format!("{REQUEST_RULE}\n{FORMAT_ACTION} '{format}' {IF_SAMPLED}\n{WRITE_RULE}");
+        if !has_failure_ring {
+            return live;
+        }
+        let headers = HeaderStore::Variables;
+        let format = self.record_format(&headers.request_fields());
+        let (action, condition) = (failure_capture::FORMAT_ACTION, failure_capture::IF_SAMPLED);
+        [
+            live.as_str(),
+            &headers.request_rules().join("\n"),
+            failure_capture::PERIOD_RULE,
+            &format!("{action} '{format}' {condition}"),
+            failure_capture::WRITE_RULE,
+        ]
+        .join("\n")
     }
 }
 
 /// Returns whether `line` is a capture rule. Such a line does not affect clients.
 pub fn is_capture_line(line: &str) -> bool {
+    is_live_line(line) || failure_capture::is_generated_line(line)
+}
+
+pub(crate) fn is_capture_ring(name: &str) -> bool {
+    RINGS.iter().any(|(ring, _)| *ring == name)
+}
+
+fn is_live_line(line: &str) -> bool {
     line.contains("(txn.hafleet_capture)")
 }
 
-/// Renders the ring section if any rule needs it. The section must follow `global` and precede the first frontend.
+fn is_live_request_rule(line: &str) -> bool {
+    is_live_line(line) && keyword(line) == "http-request"
+}
+
+/// Renders the ring sections if any rule needs them. They must follow `global` and precede the first frontend.
 pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     let mut frontends = spec.frontends.iter();
     let is_used = frontends.any(|frontend| frontend.mode == Mode::Http)
@@ -134,36 +178,60 @@ pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     if level == CaptureLevel::Off || !is_used {
         return;
     }
-    lines.section(SPEC_PATH, "ring").literal(CAPTURE_RING).end();
-    for setting in RING_SETTINGS {
-        lines.line(SPEC_PATH, setting).end();
+    for (name, settings) in RINGS {
+        lines.section(SPEC_PATH, "ring").literal(name).end();
+        for setting in settings {
+            lines.line(SPEC_PATH, setting).end();
+        }
     }
 }
 
-/// Renders the rules that complete the record and write it to the ring. They come after the user's rules, so that the
-/// record has the final status code.
-pub(super) fn write_response_rules(lines: &mut Lines, path: &str, level: CaptureLevel) {
-    if let Some(format) = level.record_format() {
-        let line = lines.line(path, FORMAT_ACTION).word(format);
-        line.literal(IF_SAMPLED).end();
-        lines.line(path, WRITE_RULE).end();
+/// Renders the rules that complete the records and write them to the rings.
+///
+/// They must be the frontend's last `http-after-response` rules: a record needs the final status code, and
+/// [`SKIP_RULE`] would skip any later rule.
+pub(super) fn write_response_rules(
+    lines: &mut Lines,
+    path: &str,
+    level: CaptureLevel,
+    headers: HeaderStore,
+) {
+    if level == CaptureLevel::Off {
+        return;
     }
+    lines.line(path, SKIP_RULE).end();
+    let line = lines.line(path, FORMAT_ACTION);
+    line.word(level.record_format(SAVED_FIELDS))
+        .literal(IF_SAMPLED)
+        .end();
+    lines.line(path, WRITE_RULE).end();
+
+    lines.line(path, failure_capture::PERIOD_RULE).end();
+    let line = lines.line(path, failure_capture::FORMAT_ACTION);
+    let line = line.word(level.record_format(&headers.request_fields()));
+    line.literal(failure_capture::IF_SAMPLED).end();
+    lines.line(path, failure_capture::WRITE_RULE).end();
 }
 
 /// Returns an error if `spec` disables capture but the rendered `body` still has capture rules, from `raw` text.
 pub(super) fn leftover_rules_error(spec: &Spec, body: &str) -> Option<Diagnostic> {
-    let message =
-        "is false, but raw text contains capture rules: remove the lines with `hafleet_capture`";
-    (!spec.captures_traffic() && has_rules(body.lines()))
+    let message = "is false, but raw text contains capture rules: remove the lines with `hafleet_capture` or `hafleet_failure`";
+    let records = |line| is_live_request_rule(line) || failure_capture::is_write_rule(line);
+    (!spec.captures_traffic() && body.lines().any(records))
         .then(|| Diagnostic::new(SPEC_PATH, message))
-}
-
-fn has_rules<'t>(mut lines: impl Iterator<Item = &'t str>) -> bool {
-    lines.any(|line| is_capture_line(line) && keyword(line) == "http-request")
 }
 
 /// Returns the HTTP frontends of the configuration `text` that lack the capture rules.
 pub fn frontends_without_capture(text: &str) -> Vec<String> {
+    frontends_without(text, is_live_request_rule)
+}
+
+/// Returns the HTTP frontends of the configuration `text` that do not record failed requests.
+pub fn frontends_without_failure_capture(text: &str) -> Vec<String> {
+    frontends_without(text, failure_capture::is_write_rule)
+}
+
+fn frontends_without(text: &str, is_rule: fn(&str) -> bool) -> Vec<String> {
     // A frontend inherits both `is_http` and `has_capture_rules` from its `defaults` section.
     let mut inheritance = Inheritance::<(bool, bool)>::default();
     let mut uncovered = Vec::new();
@@ -173,13 +241,13 @@ pub fn frontends_without_capture(text: &str) -> Vec<String> {
             continue;
         }
         let (mut is_http, mut has_capture_rules) = inheritance.inherited_by(&section);
-        let lines = section.lines.iter().map(|(_, line)| *line);
+        let mut lines = section.lines.iter().map(|(_, line)| *line);
         for line in lines.clone() {
             if let ["mode", mode] = plain_words(line)[..] {
                 is_http = mode == "http";
             }
         }
-        has_capture_rules |= has_rules(lines);
+        has_capture_rules |= lines.any(is_rule);
         inheritance.record(&section, &(is_http, has_capture_rules));
         if is_frontend && is_http && !has_capture_rules {
             uncovered.extend(section.name().map(str::to_owned));

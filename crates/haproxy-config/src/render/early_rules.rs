@@ -1,13 +1,14 @@
-//! *Early rules* precede the user's rules in a frontend: traffic capture, ACME challenge responses, the blocklist and the
-//! rules for tunnels.
+//! *Early rules* precede the user's rules in a frontend: traffic capture, the request ID, ACME challenge responses, the
+//! blocklist and the rules for tunnels.
 //!
 //! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
 
 use hafleet_model::spec::{Frontend, Mode};
 
-use super::acme;
+use super::failure_capture::HeaderStore;
 use super::frontend::FrontendContext;
 use super::lines::Lines;
+use super::{acme, request_id};
 use crate::text::plain_words;
 
 /// The file name of the blocklist map, in which each CIDR maps to itself. The file exists in the maps directory even if
@@ -117,7 +118,9 @@ pub(super) fn write_with_raw_lines(
         lines.line(path, COUNTER_TABLE).end();
     }
 
-    let mut rules = Vec::from_iter(context.capture.request_rule());
+    let saved_headers = HeaderStore::for_frontend(frontend, context);
+    let mut rules = context.capture.request_rules(saved_headers);
+    rules.extend(request_id::request_rules(frontend, context));
     if context.serves_acme_challenges && frontend.mode == Mode::Http {
         rules.extend(acme::ACME_CHALLENGE_RULES);
     }

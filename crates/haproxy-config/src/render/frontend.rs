@@ -16,6 +16,7 @@ use super::aux_files::{
     AuxFile, AuxFiles, CertificateList, MAX_INLINE_CERTIFICATES, write_error_pages,
 };
 use super::condition::{Matcher, write_ambiguous_host_rules, write_host_variable};
+use super::failure_capture::HeaderStore;
 use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use super::lists::ProxyMaps;
@@ -28,7 +29,7 @@ use super::sticky_counters::Allocation;
 use super::{
     AddressFamilies, CaptureLevel, RegexEngine, access, capture, client_certificates,
     connection_limit, early_rules, forwarded, global_defaults, headers, http3, paths, rate_limits,
-    redirect, request_log, timeouts, validate_name,
+    redirect, request_id, request_log, timeouts, validate_name,
 };
 use crate::certificates::InstalledCertificates;
 
@@ -54,8 +55,6 @@ pub(super) struct FrontendContext<'a> {
     /// The port that an HTTPS redirect substitutes for any port in the `Host` header.
     pub(super) tls_port: u16,
     pub(super) capture: CaptureLevel,
-    /// Whether `defaults` has a `unique-id-format`.
-    pub(super) has_default_request_id: bool,
     pub(super) serves_acme_challenges: bool,
     pub(super) can_block_user_agents: bool,
     pub(super) supports_client_timeout_rules: bool,
@@ -122,6 +121,7 @@ pub(super) fn write_frontend(
     if let Some(log) = &frontend.log {
         request_log::write_log(lines, path, frontend, log, context);
     }
+    request_id::write_format(lines, path, frontend, context.defaults);
     if let Some(forwarding) = &frontend.forwarded {
         forwarded::write_forwarded_headers(lines, path, forwarding, &mut maps);
     }
@@ -150,7 +150,6 @@ pub(super) fn write_frontend(
     if context.supports_client_timeout_rules {
         timeouts::write_grpc_rules(lines, path, frontend, context.defaults);
     }
-    capture::write_response_rules(lines, path, context.capture);
     if let Some(route_cors) = &route_cors {
         route_cors.write_preflight_route(lines);
     }
@@ -165,6 +164,10 @@ pub(super) fn write_frontend(
         line.word(FixedResponse::default_backend_name(&frontend.name))
             .end();
     }
+    // No response rule may follow those of the capture. Routes have some, for the cookies of splits.
+    request_id::write_response_rule(lines, path, frontend);
+    let saved_headers = HeaderStore::for_frontend(frontend, context);
+    capture::write_response_rules(lines, path, context.capture, saved_headers);
 
     // These calls start new sections, so they must follow all lines of the frontend.
     access::write_user_lists(lines, path, frontend);

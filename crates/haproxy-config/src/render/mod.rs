@@ -23,6 +23,7 @@ mod client_certificates;
 mod condition;
 mod connection_limit;
 mod early_rules;
+mod failure_capture;
 mod forwarded;
 mod frontend;
 mod global_defaults;
@@ -42,6 +43,7 @@ mod raw_servers;
 mod redirect;
 mod reload_signature;
 mod rendered;
+pub(crate) mod request_id;
 mod request_log;
 mod resilience;
 mod route_actions;
@@ -78,8 +80,10 @@ pub use crate::text::quote_word;
 pub use acme::ACME_CHALLENGE_RULES;
 pub use aux_files::CertificateList;
 pub use backend::{RenderedBackend, algorithm};
+pub(crate) use capture::is_capture_ring;
 pub use capture::{
-    CAPTURE_MAP, CAPTURE_RING, CaptureLevel, frontends_without_capture, is_capture_line,
+    CAPTURE_MAP, CAPTURE_RING, CaptureLevel, frontends_without_capture,
+    frontends_without_failure_capture, is_capture_line,
 };
 pub use check_lag::check_lags;
 pub(crate) use ciphers::LEGACY_SECURITY_LEVEL;
@@ -89,6 +93,7 @@ pub use early_rules::{
     BLOCKLIST_DENY_RULES, BLOCKLIST_MAP, USER_AGENT_DENY_RULE, USER_AGENT_MAP, is_blocklist_line,
     user_agent_map_text,
 };
+pub use failure_capture::FAILURE_RING;
 pub(crate) use forwarded::DELETE_LOOKALIKE_HEADERS;
 pub use hafleet_model::overrides::AdminState;
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
@@ -591,7 +596,6 @@ fn write_frontends(
             ),
             tls_port,
             capture: platform.capture.for_frontend(frontend),
-            has_default_request_id: request_log::sets_request_id(&spec.defaults.raw),
             can_block_user_agents: !platform.lacks_be2hex,
             supports_client_timeout_rules: platform.supports_client_timeout_rules,
             serves_acme_challenges: acme::uses_http_challenge(spec),

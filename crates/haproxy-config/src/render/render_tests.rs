@@ -83,6 +83,11 @@ ring hafleet_capture
     maxlen 8192
     size 1048576
 
+ring hafleet_failures
+    format raw
+    maxlen 8192
+    size 262144
+
 defaults
     mode http
     option idle-close-on-response
@@ -108,6 +113,9 @@ frontend web
     timeout http-request 10s
     stick-table type string len 64 size 10k expire 24d store conn_cnt
     http-request set-var-fmt(txn.hafleet_capture) '"%[date(0,us)]","%[var(txn.hafleet_capture_n)]","%[method,bytes(0,16),json]","%[req.fhdr(host),field(-1,@),bytes(0,255),json]","%[url,field(1,?),bytes(0,512),json] %[req.fhdr(user-agent),bytes(0,256),json]"' if { "date(0,us),map_int('${HAFLEET_MAPS}/capture.map'),set-var(txn.hafleet_capture_n)" -m found } { rand,mod(txn.hafleet_capture_n) eq 0 }
+    http-request set-var(txn.hafleet_start) date(0,us)
+    http-request set-var(txn.hafleet_failure_host) req.fhdr(host),bytes(0,255)
+    http-request set-var(txn.hafleet_failure_agent) req.fhdr(user-agent),bytes(0,256)
     http-request track-sc2 "src,map_ip('${HAFLEET_MAPS}/blocks.map')"
     http-request deny if { "src,map_ip('${HAFLEET_MAPS}/blocks.map')" -m found }
     http-request deny if { "str(any),map_str('${HAFLEET_MAPS}/user-agents.map')" -m found } { "req.fhdr(user-agent),bytes(0,1024),lower,be2hex(-,1),map_sub('${HAFLEET_MAPS}/user-agents.map')" -m found }
@@ -118,12 +126,16 @@ frontend web
     http-request redirect prefix https://new.example.com/100%% code 301 if { var(txn.hafleet_host) -m str -- old.example.com }
     http-request replace-header host (.*):[0-9]+$ \\1 if !{ ssl_fc } { path,concat(/) -m beg -- /secure/ }
     http-request redirect scheme https code 302 if !{ ssl_fc } { path,concat(/) -m beg -- /secure/ }
-    http-after-response set-var-fmt(txn.hafleet_capture) '[%[var(txn.hafleet_capture)],"%[date(0,us)]","%[src]","%[status]","%[fe_name]","%[be_name]","%[srv_name]","%[res.hdr_val(content-length)]","%[res.hdr_val(grpc-status)]"]' if { var(txn.hafleet_capture) -m found }
-    http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)
     use_backend %[var(txn.hafleet_backend)] if { path,concat(/?),set-var(txn.hafleet_path) -m found } { 'req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.),set-var(txn.hafleet_host)' -m found } { "var(txn.hafleet_host),map_str('${HAFLEET_MAPS}/web.hosts.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     use_backend %[var(txn.hafleet_backend)] if { "str(.),map_beg('${HAFLEET_MAPS}/web.wildcards.map')" -m found } { "var(txn.hafleet_host),field(-1,.,10),regsub('^[^.]*([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?','\\9\\8\\7\\6\\5\\4\\3\\2\\1.'),map_beg('${HAFLEET_MAPS}/web.wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } !{ "var(txn.hafleet_host),map_end('${HAFLEET_MAPS}/web.long-wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m len 0 } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     use_backend %[var(txn.hafleet_backend)] if { "var(txn.hafleet_path),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     default_backend app
+    http-after-response allow if { status lt 500 } !{ var(txn.hafleet_capture) -m found }
+    http-after-response set-var-fmt(txn.hafleet_capture) '[%[var(txn.hafleet_capture)],"%[date(0,us)]","%[src]","%[status]","%[fe_name]","%[be_name]","%[srv_name]","%[res.hdr_val(content-length)]","%[res.hdr_val(grpc-status)]","%[unique-id,bytes(0,128),json]"]' if { var(txn.hafleet_capture) -m found }
+    http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)
+    http-after-response set-var(proc.hafleet_failures,iflt) date,div(10),mul(10000000) if { status 500:599 }
+    http-after-response set-var-fmt(txn.hafleet_failure) '["%[var(txn.hafleet_start)]","%[var(txn.hafleet_failure_n)]","%[capture.req.method,bytes(0,16),json]","%[var(txn.hafleet_failure_host),field(-1,@),json]","%[capture.req.uri,field(1,?),bytes(0,512),json] %[var(txn.hafleet_failure_agent),json]","%[date(0,us)]","%[src]","%[status]","%[fe_name]","%[be_name]","%[srv_name]","%[res.hdr_val(content-length)]","%[res.hdr_val(grpc-status)]","%[unique-id,bytes(0,128),json]"]' if { status 500:599 } { var(proc.hafleet_failures),add(1),set-var(proc.hafleet_failures),sub(1),mod(10000000),div(200),add(1),set-var(txn.hafleet_failure_n) -m found } { rand,mod(txn.hafleet_failure_n) eq 0 }
+    http-after-response set-var(txn.hafleet_failure) var(txn.hafleet_failure),debug(failure,hafleet_failures)
 
 backend app
     mode http

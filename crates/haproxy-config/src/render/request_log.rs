@@ -4,17 +4,43 @@ use hafleet_model::spec::{Frontend, LogFormat, Mode, RequestLog};
 
 use super::frontend::FrontendContext;
 use super::lines::Lines;
-use crate::text::{escape_log_format, keyword};
+use crate::text::{escape_log_format, plain_words};
 
 /// The fields of the JSON log for mode http. Client-controlled values are escaped.
-const JSON_HTTP_FIELDS: &str = r#""time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]","request_id":"%[unique-id,json(utf8s)]","request_ms":%TR,"queue_ms":%Tw,"connect_ms":%Tc,"response_ms":%Tr,"transfer_ms":%Td"#;
+const JSON_HTTP_FIELDS: &str = r#""time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]","request_id":"%[unique-id,json(utf8s)]","trace_id":"%[var(txn.hafleet_log_trace)]","request_ms":%TR,"queue_ms":%Tw,"connect_ms":%Tc,"response_ms":%Tr,"transfer_ms":%Td"#;
 
 const JSON_TCP_FIELDS: &str = r#""time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","bytes":%B,"ms":%Tt,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","queue_ms":%Tw,"connect_ms":%Tc"#;
 
-/// Returns whether the `raw` lines define their own request ID.
-pub(super) fn sets_request_id(raw: &[String]) -> bool {
-    let mut lines = raw.iter().flat_map(|text| text.lines());
-    lines.any(|line| keyword(line) == "unique-id-format")
+/// Saves the trace ID of a valid `traceparent` header (W3C Trace Context, section 3.2). The last condition lists what
+/// is invalid: version ff, an ID of zeros, and further fields in version 00.
+const TRACE_RULE: &str = concat!(
+    "http-request set-var(txn.hafleet_log_trace) req.fhdr(traceparent),bytes(3,32) if { req.fhdr_cnt(traceparent) eq 1 }",
+    " { req.fhdr(traceparent) -m reg ^[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-|$) }",
+    " !{ req.fhdr(traceparent) -m reg ^ff|^.{3}0{32}|^.{36}0{16}|^00.{54} }",
+);
+
+/// Returns whether the log of `frontend` may print HAProxy's capture slots, as its built-in formats do.
+pub(super) fn may_print_slots(frontend: &Frontend, context: FrontendContext<'_>) -> bool {
+    let raw = frontend.raw.iter().chain(&context.defaults.raw);
+    let has_raw_logging =
+        raw.flat_map(|text| text.lines())
+            .any(|line| match plain_words(line)[..] {
+                ["option", name, ..] => name.starts_with("http") && name.ends_with("log"),
+                [keyword, ..] => {
+                    ["log", "log-format", "log-format-sd", "error-log-format"].contains(&keyword)
+                }
+                [] => false,
+            });
+    let log = frontend.log.as_ref();
+    has_raw_logging
+        || log.map_or(context.has_default_httplog, |log| {
+            log.format != LogFormat::Json
+        })
+}
+
+/// Returns whether the `raw` lines of `frontend` may refer to capture slots, which are numbered by position.
+pub(super) fn has_own_slots(frontend: &Frontend) -> bool {
+    frontend.raw.iter().any(|text| text.contains("capture"))
 }
 
 /// Writes the log target and format. They replace any logging that is inherited from `defaults`.
@@ -53,15 +79,13 @@ pub(super) fn write_log(
     if (log.format, frontend.mode) != (LogFormat::Json, Mode::Http) {
         return;
     }
-    if !context.has_default_request_id && !sets_request_id(&frontend.raw) {
-        lines.line(&path, "unique-id-format %[uuid()]").end();
-    }
     // The request is no longer available when the log line is written, so save its fields in variables.
     for line in [
         "http-request set-var(txn.hafleet_log_host) req.hdr(host),bytes(0,255)",
         "http-request set-var(txn.hafleet_log_path) pathq,bytes(0,2000)",
         "http-request set-var(txn.hafleet_log_referer) req.fhdr(referer),bytes(0,500)",
         "http-request set-var(txn.hafleet_log_agent) req.fhdr(user-agent),bytes(0,500)",
+        TRACE_RULE,
     ] {
         lines.line(&path, line).end();
     }

@@ -9,7 +9,7 @@
 //! | `certificate(name)` | the path of the fleet certificate `name`; if there is none, of `name` in `certificate_dir` |
 //! | `acme` | the frontend rules that respond to ACME challenges |
 //! | `blocks` | the rule that rejects clients on the blocklist, for `mode http` |
-//! | `capture_ring`, `capture` | the ring section and the frontend rules for traffic capture |
+//! | `capture_ring`, `capture` | the ring sections and the frontend rules for traffic capture |
 //!
 //! Fields that the spec omits are undefined. Test them with `is defined`, or use the `default` filter.
 
@@ -21,6 +21,7 @@ use serde_json::json;
 use super::acme::ACME_CHALLENGE_RULES;
 use super::capture::CaptureLevel;
 use super::early_rules::BLOCKLIST_DENY_RULES;
+use super::failure_capture::FAILURE_RING;
 use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Expansion, Template, TemplateError};
@@ -65,7 +66,8 @@ pub(super) fn expand(
             "acme": ACME_CHALLENGE_RULES.join("\n"),
             "blocks": http_deny_rule,
             "capture_ring": capture.ring_text(),
-            "capture": capture.rules_text(),
+            // A template with a copy of the ring section from an earlier release lacks the second ring.
+            "capture": capture.rules_text(source.contains("capture_ring") || source.contains(FAILURE_RING)),
         }),
         certificates: Some(CertificateFiles {
             fleet: fleet_paths.collect(),

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 
 use super::adopt::ActiveProcess;
 use super::blocker::BlockTally;
-use super::capture::SharedCapture;
+use super::capture::{FailureLog, SharedCapture};
 use super::changed_files::{ChangedFiles, RejectedFiles};
 use super::config_paths::{config_dir, start_dir};
 use super::manual_states::ManualStates;
@@ -84,6 +84,7 @@ pub(super) struct Shared {
     /// The statistics of *old* processes, which a reload has replaced and which are still draining.
     old_stats: OldStats,
     pub(super) capture: SharedCapture,
+    pub(super) failures: Mutex<FailureLog>,
     rejected_files: RejectedFiles,
     /// How often the blocklist has blocked a client, accumulated across reloads.
     pub(super) blocked: Mutex<BlockTally>,
@@ -140,6 +141,7 @@ impl Inspector {
             manual_states,
             old_stats: OldStats::default(),
             capture: SharedCapture::default(),
+            failures: Mutex::new(FailureLog::new(std::time::SystemTime::now())),
             rejected_files: RejectedFiles::default(),
             blocked: Mutex::default(),
             last_validation: Mutex::default(),

@@ -194,7 +194,7 @@ fn status_lists_frontends_without_capture_rules() {
         // Users copy the `ring` section and the capture rules from the manual, so the manual must contain their exact
         // text.
         let ring = CaptureLevel::Basic.ring_text();
-        let rules = CaptureLevel::Basic.rules_text();
+        let rules = CaptureLevel::Basic.rules_text(true);
         let manual = include_str!("../../../../docs/src/spec-raw.md");
         assert!(
             ring.lines()

@@ -132,6 +132,7 @@ const FIELDS_0_6: &[&str] = &[
     ".frontends[].access[].client_header",
     ".frontends[].https",
     ".frontends[].redirects[].keep_query",
+    ".frontends[].request_id",
     ".frontends[].routes[].same_site",
     ".frontends[].routes[].timeouts",
 ];

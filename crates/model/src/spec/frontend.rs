@@ -57,6 +57,10 @@ with_policy! {
         )]
         #[schemars(schema_with = "switch::schema::<Forwarded>")]
         pub forwarded: Option<Forwarded>,
+        /// Whether to give each request a random ID, which replaces `X-Request-ID` in the request and in the response,
+        /// and appears in the log and in `hafleet tail` (`http` mode only).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub request_id: bool,
         /// Access control rules: IP filtering and basic authentication.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub access: Vec<Access>,
@@ -126,6 +130,7 @@ impl Frontend {
             timeouts: Timeouts::default(),
             log: None,
             forwarded: None,
+            request_id: false,
             access: Vec::new(),
             rate_limits: Vec::new(),
             strict_paths: false,

@@ -16,6 +16,9 @@ use super::{
 /// The bytes that HAProxy needs for a header, in addition to its name and value.
 const HEADER_OVERHEAD: usize = 8;
 
+/// The size of the header with a UUID that `request_id` adds.
+const REQUEST_ID_BYTES: usize = "X-Request-ID".len() + 36 + HEADER_OVERHEAD;
+
 /// The longest path in a condition. HAProxy's prefix trees count bits in a 16-bit integer, so a key of over 4,095 bytes can
 /// match other paths. A key also has the host.
 const MAX_PATH_BYTES: usize = 3_800;
@@ -52,13 +55,23 @@ impl Growth {
                 .iter()
                 .map(|rule| Self::in_response(&rule.realm));
             let outcomes = routes.chain(redirects).chain(realms).chain([any_backend]);
-            Self::of_policy(frontend.policy()) + Self::of_hosts(frontend) + Self::greatest(outcomes)
+            let own = Self::of_policy(frontend.policy()) + Self::of_request_id(frontend);
+            own + Self::of_hosts(frontend) + Self::greatest(outcomes)
         }))
     }
 
     /// Returns the added bytes in the direction that grows most.
     pub fn bytes(self) -> usize {
         self.request_bytes.max(self.response_bytes)
+    }
+
+    fn of_request_id(frontend: &Frontend) -> Self {
+        let headers = usize::from(frontend.request_id);
+        Self {
+            request_bytes: headers * REQUEST_ID_BYTES,
+            response_bytes: headers * REQUEST_ID_BYTES,
+            headers,
+        }
     }
 
     fn of_backend(backend: &Backend) -> Self {

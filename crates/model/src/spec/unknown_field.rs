@@ -6,7 +6,7 @@ use hafleet_kit::suggest::closest_match;
 type Suggestion = (&'static str, &'static [&'static str], &'static str);
 
 /// Maps the terms of HAProxy and other programs to spec fields.
-const SYNONYMS: [Suggestion; 43] = [
+const SYNONYMS: [Suggestion; 44] = [
     (
         "frontends",
         &[
@@ -16,6 +16,11 @@ const SYNONYMS: [Suggestion; 43] = [
             "trusted_proxies",
         ],
         "forwarded",
+    ),
+    (
+        "frontends",
+        &["unique_id", "unique_id_header"],
+        "request_id",
     ),
     (
         "frontends",
@@ -106,7 +111,7 @@ const SYNONYMS: [Suggestion; 43] = [
 ];
 
 /// Example HAProxy lines for features that have no spec field.
-const RAW_EQUIVALENTS: [Suggestion; 30] = [
+const RAW_EQUIVALENTS: [Suggestion; 29] = [
     ("frontends", &["acl"], "acl is_office src 10.0.0.0/8"),
     ("frontends", &["option", "options"], "option NAME"),
     (
@@ -129,11 +134,6 @@ const RAW_EQUIVALENTS: [Suggestion; 30] = [
         "frontends",
         &["tcp_request"],
         "tcp-request connection reject if { src_conn_cur gt 100 }",
-    ),
-    (
-        "frontends",
-        &["unique_id", "request_id", "unique_id_header"],
-        "http-request set-header X-Request-ID %[uuid()]",
     ),
     ("frontends", &["backlog"], "backlog 10000"),
     ("frontends", &["lua"], "http-request lua.NAME"),

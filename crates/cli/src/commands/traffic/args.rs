@@ -70,9 +70,15 @@ pub(crate) struct TailArgs {
     /// Print at most this many requests per second, and count the rest
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     pub(super) max_rate: u32,
-    /// Exit after this many requests
+    /// Exit after this many requests. With --since, show the latest N (100 by default, at most 5000)
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub(super) count: Option<u64>,
+    /// Show the requests that failed with 5xx in this period, up to a day, and exit
+    #[arg(long, value_parser = duration, value_name = "DURATION", conflicts_with_all = ["all", "duration", "max_rate"])]
+    pub(super) since: Option<Duration>,
+    /// With --since, only the request with this ID
+    #[arg(long, value_name = "ID", requires = "since")]
+    pub(super) request_id: Option<String>,
 }
 
 /// The subcommands of `top`.

@@ -4,6 +4,7 @@
 //! has the stream handling and formatting that [`tail`] and [`ranking`] share.
 
 pub(crate) mod args;
+mod failures;
 pub(crate) mod ranking;
 pub(crate) mod share;
 pub(crate) mod tail;

@@ -8,7 +8,7 @@ use hafleet_api::traffic::coverage;
 use hafleet_api::v1;
 
 use super::args::TailArgs;
-use super::{Watch, filter_warning, format_latency, format_record, or_dash};
+use super::{Watch, failures, filter_warning, format_latency, format_record, or_dash};
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, sanitize_line};
@@ -18,13 +18,16 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const HEADER: [&str; 6] = ["TIME (UTC)", "NODE", "CLIENT", "STATUS", "WAIT", "SERVER"];
 
 pub(crate) async fn run(args: &TailArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
+    if let Some(warning) = Box::pin(filter_warning(&args.watch, target)).await {
+        print::note(&warning);
+    }
+    if let Some(since) = args.since {
+        return failures::run(args, since, target, printer).await;
+    }
     let request = v1::WatchTrafficRequest {
         max_requests_per_second: args.max_rate,
         ..args.watch.to_request()
     };
-    if let Some(warning) = Box::pin(filter_warning(&args.watch, target)).await {
-        print::note(&warning);
-    }
     let mut watch = Watch::start(target, request, args.watch.duration).await?;
     let mut remaining = args.count.unwrap_or(u64::MAX);
     let mut columns = Columns::default();
@@ -39,15 +42,12 @@ pub(crate) async fn run(args: &TailArgs, target: &Target, printer: Printer) -> R
         }
         let is_first_update = last_update.is_none();
         if is_first_update && printer.is_human_readable() {
-            print::line(&columns.format(HEADER, "REQUEST"))?;
+            print::line(&columns.format_header())?;
         }
         // Keep the update for the final status line.
         let update = last_update.insert(update);
         for request in &update.requests {
-            let line = match printer.is_human_readable() {
-                true => columns.format_request(request),
-                false => format_record(printer, request)?,
-            };
+            let line = columns.format_for(printer, request)?;
             remaining -= 1;
             if !print::line_if_open(&line)? || remaining == 0 {
                 break 'watch;
@@ -86,7 +86,7 @@ impl StatusLine {
 }
 
 /// The width of each column in `HEADER`. A column widens when a longer value arrives.
-struct Columns([usize; HEADER.len()]);
+pub(super) struct Columns([usize; HEADER.len()]);
 
 impl Default for Columns {
     fn default() -> Self {
@@ -95,6 +95,22 @@ impl Default for Columns {
 }
 
 impl Columns {
+    pub(super) fn format_header(&mut self) -> String {
+        self.format(HEADER, "REQUEST")
+    }
+
+    /// Formats `request` as a row, or as a record if `printer` has a machine-readable format.
+    pub(super) fn format_for(
+        &mut self,
+        printer: Printer,
+        request: &v1::CapturedRequest,
+    ) -> Result<String, Failure> {
+        match printer.is_human_readable() {
+            true => Ok(self.format_request(request)),
+            false => format_record(printer, request),
+        }
+    }
+
     /// Formats one line. The HTTP client controls the text of `request`, so `request` comes last. In an earlier
     /// position, it could fake the remaining columns.
     fn format(&mut self, cells: [&str; HEADER.len()], request: &str) -> String {
@@ -121,9 +137,10 @@ impl Columns {
             &format_latency(request.duration_ms),
             &server,
         ];
-        self.format(
-            cells,
-            &format!("{} {}{}", request.method, request.host, request.path),
-        )
+        let mut text = format!("{} {}{}", request.method, request.host, request.path);
+        if !request.request_id.is_empty() {
+            text = format!("{text} id={}", request.request_id);
+        }
+        self.format(cells, &text)
     }
 }

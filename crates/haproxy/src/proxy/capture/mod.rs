@@ -5,8 +5,12 @@
 //! The collector sends the records to the subscribers in *batches*.
 //!
 //! A slow or dead agent cannot slow HAProxy down: a full ring drops records, and an expired lease stops the capture.
+//!
+//! Failed requests have a ring of their own, which `failures` always reads into a bounded `failure_log`.
 
 mod collector;
+mod failure_log;
+mod failures;
 mod record;
 mod sampler;
 mod tap;
@@ -19,12 +23,20 @@ use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
 use super::Inspector;
+use crate::render::CaptureLevel;
 
+pub(super) use failure_log::FailureLog;
+pub use failure_log::MAX_FAILURES;
+pub use failures::RecentFailures;
 pub use record::RequestRecord;
 pub use sampler::MAX_RECORDS_PER_SECOND;
 
 /// The number of batches that a subscriber may fall behind before it loses records.
 const QUEUED_BATCHES: usize = 32;
+
+/// The delay after a read that returned little data. Records accumulate during the delay, so that the agent does not
+/// wake up for each record.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sampling {
@@ -154,6 +166,20 @@ impl Inspector {
             updates,
             sampling,
             received: None,
+        }
+    }
+
+    fn is_capture_disabled(&self) -> bool {
+        let applied = self.shared.last_applied.lock();
+        (applied.as_ref()).is_some_and(|(_, rendered)| !rendered.captures_traffic())
+    }
+
+    /// Returns the reason why the active process has no capture rules.
+    fn state_without_capture_rules(&self) -> CaptureState {
+        match self.platform().capture {
+            _ if self.is_capture_disabled() => CaptureState::Disabled,
+            CaptureLevel::Off => CaptureState::Unsupported,
+            _ => CaptureState::NoRules,
         }
     }
 }

@@ -2,7 +2,7 @@
 //! `hafleet-haproxy-config` renders the rules that write the lines.
 
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// One request, captured when its response headers were sent. The client controls `method`, `host`, `path` and
 /// `user_agent`, so they must be escaped for display.
@@ -31,12 +31,21 @@ pub struct RequestRecord {
     pub content_length: Option<u64>,
     /// The `grpc-status` response header. Trailers are not captured.
     pub grpc_status: Option<u32>,
+    /// HAProxy's `unique-id`, truncated to 128 bytes, if the frontend has a format for it.
+    pub request_id: Option<String>,
     /// This and the following fields require HAProxy 3.0.
     pub queue_ms: Option<u32>,
     pub connect_ms: Option<u32>,
     pub response_ms: Option<u32>,
     pub retries: Option<u32>,
     pub termination_state: Option<String>,
+}
+
+impl RequestRecord {
+    /// Returns the time at which HAProxy sent the response headers.
+    pub(super) fn ended_at(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_micros(self.started_at_us) + self.duration
+    }
 }
 
 /// Returns the records in `lines`, and the number of records that HAProxy dropped or that are malformed.
@@ -63,17 +72,18 @@ fn parse_record(line: &str) -> Option<RequestRecord> {
     let fields: Vec<String> = serde_json::from_str(array).ok()?;
     // Every version writes 12 fields. HAProxy 3.0 and later append three timers, the retries and the termination state.
     let (fields, optional_fields) = fields.split_first_chunk::<12>()?;
-    // The gRPC status comes last, but is missing from rules that were copied from an earlier release.
-    let (optional_fields, grpc_status) = match optional_fields {
-        [timers @ .., status] if matches!(timers.len(), 0 | 5) => (timers, status.parse().ok()),
-        timers => (timers, None),
-    };
+    // The gRPC status and the request ID come last, but are missing from rules that were copied from an earlier release.
+    let (optional_fields, last_fields) = optional_fields
+        .split_at_checked(5)
+        .unwrap_or((&[], optional_fields));
     let [start, one_in, method, host, url, response @ ..] = fields;
     let [end, client, status, frontend, backend, server, length] = response;
     // A URL has no space. Rules that were copied from an earlier release do not append the user agent.
     let (url, user_agent) = url.split_once(' ').unwrap_or((url, ""));
-    let started_at_us: u64 = start.parse().ok()?;
-    let duration = end.parse::<u64>().ok()?.saturating_sub(started_at_us);
+    let ended_at_us: u64 = end.parse().ok()?;
+    // A request that fails before the capture rules has no start time.
+    let started_at_us = start.parse().unwrap_or(ended_at_us);
+    let duration = ended_at_us.saturating_sub(started_at_us);
     let server = non_empty(server);
     // HAProxy reports the frontend as the backend until it has selected one.
     let has_backend = backend != frontend || server.is_some();
@@ -92,7 +102,10 @@ fn parse_record(line: &str) -> Option<RequestRecord> {
         backend: non_empty(backend).filter(|_| has_backend),
         server,
         content_length: length.parse().ok(),
-        grpc_status,
+        grpc_status: last_fields.first().and_then(|status| status.parse().ok()),
+        request_id: last_fields
+            .get(1)
+            .and_then(|id| non_empty(&decode_bytes(id))),
         queue_ms: optional_number(0),
         connect_ms: optional_number(1),
         response_ms: optional_number(2),
@@ -142,18 +155,29 @@ mod tests {
     }
 
     #[test]
-    fn grpc_status_is_optional_with_and_without_timers() {
+    fn last_fields_are_optional_with_and_without_timers() {
         let common = r#"<["5","1","POST","a","/","9","::1","200","web","app","s1","""#;
-        for (rest, queue_ms, grpc_status) in [
-            ("", None, None),
-            (r#","13""#, None, Some(13)),
-            (r#","7","0","1","0","--""#, Some(7), None),
-            (r#","7","0","1","0","--","13""#, Some(7), Some(13)),
+        for (rest, queue_ms, grpc_status, request_id) in [
+            ("", None, None, None),
+            (r#","13""#, None, Some(13), None),
+            (r#","","id""#, None, None, Some("id")),
+            (r#","7","0","1","0","--""#, Some(7), None, None),
+            (r#","7","0","1","0","--","13""#, Some(7), Some(13), None),
+            (
+                r#","7","0","1","0","--","","id""#,
+                Some(7),
+                None,
+                Some("id"),
+            ),
         ] {
             let record = parse_record(&format!("{common}{rest}]>")).unwrap();
             assert_eq!(
-                (record.queue_ms, record.grpc_status),
-                (queue_ms, grpc_status)
+                (
+                    record.queue_ms,
+                    record.grpc_status,
+                    record.request_id.as_deref()
+                ),
+                (queue_ms, grpc_status, request_id)
             );
         }
     }

@@ -14,20 +14,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::record::parse_lines;
-use super::{CaptureState, RequestRecord};
+use super::{BATCH_DELAY, CaptureState, RequestRecord};
 use crate::process::ProcessId;
 use crate::proxy::Inspector;
 use crate::proxy::ring::{POLL_INTERVAL, READ_SIZE, RingReader};
-use crate::render::{CAPTURE_MAP, CAPTURE_RING, CaptureLevel, frontends_without_capture};
+use crate::render::{CAPTURE_MAP, CAPTURE_RING, frontends_without_capture};
 use crate::runtime::{Command, CommandError, RuntimeError, RuntimeSocket, Session};
 
 /// How long HAProxy continues to capture after the agent's last renewal.
 const LEASE_DURATION: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The delay after a read that returned little data. Records accumulate during the delay, so that the agent does not
-/// wake up for each record.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) enum TapEvent {
     Records {
@@ -71,7 +67,7 @@ impl Tap {
         while !self.events.is_closed() {
             let state = match self.capture(&frontends_without_rules).await {
                 Ok(()) => return,
-                Err(TapError::NoRules) => self.state_without_rules(),
+                Err(TapError::NoRules) => self.inspector.state_without_capture_rules(),
                 Err(error) => {
                     self.report_gap(Duration::ZERO).await;
                     CaptureState::Failed(with_causes(&error))
@@ -158,16 +154,6 @@ impl Tap {
         let expiry = self.covered_until.replace(now + lease_duration);
         if let Some(gap) = expiry.and_then(|expiry| now.checked_duration_since(expiry)) {
             self.send(TapEvent::Gap(gap)).await;
-        }
-    }
-
-    /// Returns the reason why the process has no capture rules.
-    fn state_without_rules(&self) -> CaptureState {
-        let applied = self.inspector.shared.last_applied.lock();
-        match (&*applied, self.inspector.platform().capture) {
-            (Some((_, rendered)), _) if !rendered.captures_traffic() => CaptureState::Disabled,
-            (_, CaptureLevel::Off) => CaptureState::Unsupported,
-            _ => CaptureState::NoRules,
         }
     }
 

@@ -109,6 +109,7 @@ impl Validator<'_> {
             ("https", frontend.https.is_some()),
             ("redirects", !frontend.redirects.is_empty()),
             ("forwarded", frontend.forwarded.is_some()),
+            ("request_id", frontend.request_id),
             ("rate_limits", !frontend.rate_limits.is_empty()),
             ("host_policies", !frontend.host_policies.is_empty()),
             ("default_response", frontend.default_response.is_some()),

@@ -160,6 +160,7 @@ fn each_error_has_path_and_remedy() {
             "header",
         ),
         ("mode: tcp, hsts: {}", ".mode", "`hsts`"),
+        ("mode: tcp, request_id: true", ".mode", "`request_id`"),
         ("mode: tcp, strict_paths: true", ".mode", "`strict_paths`"),
         (
             "mode: tcp, routes: [{host: a.example, backend: app}]",
