@@ -59,6 +59,8 @@ pub enum Feature {
     H2cOffers,
     /// The nodes keep switching between the system's HAProxy and 3.4. The pipeline reloads them.
     VersionChanges,
+    /// The frontend has `request_id`.
+    RequestIds,
 }
 
 /// The probability with which a seed enables each feature. An event also enables the features that it needs.
@@ -167,6 +169,8 @@ impl Plan {
                 if rng.random_bool(0.75) && plan.allows_version_changes() {
                     plan.features.insert(Feature::VersionChanges);
                 }
+                plan.features
+                    .extend(rng.random_bool(0.5).then_some(Feature::RequestIds));
                 return plan;
             }
         }

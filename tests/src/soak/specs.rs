@@ -164,6 +164,7 @@ impl Specs {
             Feature::ConnectionLimit,
             "\n    connections_per_client: 1000",
         );
+        let request_id = only_with(Feature::RequestIds, "\n    request_id: true");
         let deny_rule = only_with(Feature::Feeds, &format!(", {{deny_file: {DENY_LIST}}}"));
         // Both settings outlast every event, so a source that is empty or wrong must never remove working servers.
         let safeguard = match self.plan.has(Feature::KeepHealthy) {
@@ -181,7 +182,7 @@ frontends:
       - {{port: {TRAFFIC_PORT}}}
       - {{port: 443, tls: {{certificates: [{acme_certificate}{LOCAL_CERTIFICATE}]}}}}
     access: [{{path_prefix: /admin, allow: [192.0.2.1]}}{deny_rule}]
-    rate_limits: [{rate_limits}]{connection_limit}
+    rate_limits: [{rate_limits}]{connection_limit}{request_id}
     raw:
       - http-response set-header {MARKER_HEADER} {marker}
       - http-request deny deny_status 503 if {{ hdr(host) -f {CLOSED_HOSTS} }}
