@@ -7,6 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use hafleet_haproxy::render::CaptureLevel;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_until};
 
@@ -33,13 +34,25 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let haproxy = Path::new("haproxy");
     fleet.apply_and_wait(1, &format!("{SPEC}traffic_capture: false\n"));
     let without_rules = instructions_per_request(&fleet, haproxy);
+    // A frontend that has its own rules for live traffic gets no other capture rules.
+    let raw = serde_json::json!([CaptureLevel::Basic.rules_text(false)]);
+    let fields = format!("raw: {raw}, default_backend");
+    fleet.apply_and_wait(1, &SPEC.replace("default_backend", &fields));
+    let with_live_rules = instructions_per_request(&fleet, haproxy);
     fleet.apply_and_wait(1, SPEC);
-    let with_rules = instructions_per_request(&fleet, haproxy);
-    let name = "instructions per request added by the idle capture rules";
-    let added = (with_rules / without_rules - 1.0) * 100.0;
+    let with_all_rules = instructions_per_request(&fleet, haproxy);
+    let added_by = |rules: &str, with: f64, without: f64| {
+        let name = format!("instructions per request added by {rules}");
+        Measurement::must_be_below(&name, (with / without - 1.0) * 100.0, "%", 5.0)
+            .with_note(format!("{with:.0} against {without:.0}"))
+    };
     vec![
-        Measurement::must_be_below(name, added, "%", 5.0)
-            .with_note(format!("{with_rules:.0} against {without_rules:.0}")),
+        added_by("the idle capture rules", with_live_rules, without_rules),
+        added_by(
+            "the rules that always record",
+            with_all_rules,
+            with_live_rules,
+        ),
         throughput_with_tail(&fleet, scale(9)),
     ]
 }
