@@ -205,7 +205,7 @@ def traffic_workflow():
         wait_for(lambda: "203.0.113.66 is blocked" in text("notice") and "403 GET <b>shop</b>/login" in text("requests"))
         notice_page = browser.current_url
         click("Fleet")
-        wait_for(lambda: "203.0.113.66 blocked by boss" in text("events"))
+        wait_for(lambda: "by boss (admin): block 203.0.113.66" in text("events"))
         browser.get(notice_page)
         click("Undo")
         wait_for(lambda: text("summary").startswith("No clients are blocked"))

@@ -121,6 +121,8 @@ impl Recorder {
         let revisions = DocumentKind::ALL.map(|kind| self.new_revisions(kind));
         let revisions = revisions.iter().flat_map(|headers| headers.iter().rev());
         let mut events = Vec::from_iter(revisions.filter_map(sources::change));
+        let overrides = self.status.fleet.overrides.newest().value;
+        events.extend(overrides.rollback.as_ref().map(sources::rollback));
         events.extend(sources::election(&view.leadership));
         let floating_ips = floating_ip_statuses(&self.status.fleet, view);
         events.extend(floating_ips.iter().flat_map(sources::floating_ip));

@@ -10,7 +10,7 @@ use hafleet_api::v1::{self, Event};
 use hafleet_cluster::LeadershipStatus;
 use hafleet_haproxy::{OldProcess, UnexpectedExit};
 use hafleet_kit::abridged;
-use hafleet_model::rollout::ProblemKey;
+use hafleet_model::rollout::{ProblemKey, RollbackRecord};
 use hafleet_model::{DocumentKind, Header, Revision};
 use hafleet_query::checks::pluralize;
 
@@ -268,6 +268,18 @@ pub(super) fn dns_changes(status: &v1::ListDnsResponse) -> Vec<Event> {
         }
     });
     events.collect()
+}
+
+pub(super) fn rollback(record: &RollbackRecord) -> Event {
+    let author = &record.provenance.author;
+    let summary = format!("Rollout by {author} rolled back");
+    Event {
+        at: Some(timestamp(record.at_ms)),
+        cause: shorten(&record.reason),
+        author: shorten(author),
+        node_ids: record.nodes.iter().map(ToString::to_string).collect(),
+        ..notice("rollout-rolled-back", &record.spec.to_string(), &summary)
+    }
 }
 
 /// Describes a revision of a document, unless the leader only wrote it to commit the previous revision.
