@@ -68,7 +68,7 @@ def access_control():
         for page in [*PAGES, "backends?name=app"]:
             browser.get(f"{base}/{page}")
             # A page rendered while no agent responded reloads when one does.
-            wait_for(lambda: text("summary") and buttons() == ["Sign out"])
+            wait_for(lambda: text("summary") and buttons() == (["Sign out", "Filter"] if page == "events" else ["Sign out"]))
         click("Traffic")
         wait_for(lambda: "requires the operator" in text("summary"))
         browser.get(f"{base}/spec?url=http%3A%2F%2Fa.test%3A8080%2F")
