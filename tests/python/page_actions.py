@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from browser import start
 from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 # In seconds, and generous because other tests share the machine.
 TIMEOUT = 60
@@ -34,6 +35,15 @@ def wait_for(condition):
             result = error
         assert time.monotonic() < deadline, (result, browser.current_url, page_text())
         time.sleep(0.2)
+
+
+def retry(action):
+    """Returns the result of `action`. A live update may replace an element at any time, so `action` must also find it."""
+    return wait_for(lambda: [action()])[0]
+
+
+def search(words):
+    retry(lambda: browser.find_element(By.NAME, "find").send_keys(words, Keys.ENTER))
 
 
 def page_text():
@@ -85,7 +95,7 @@ def type_comment(form, comment):
 
 
 def editor_text():
-    return wait_for(lambda: browser.find_element(By.NAME, "spec")).get_attribute("value")
+    return retry(lambda: browser.find_element(By.NAME, "spec").get_attribute("value"))
 
 
 def set_editor_text(spec):

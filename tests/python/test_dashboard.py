@@ -15,7 +15,7 @@ from pathlib import Path
 from browser import sign_in
 from page_actions import (
     PAGES, browser, buttons, click, dashboard, editor_text, find_all, hafleet, page_text,
-    select_server, set_editor_text, text, type_comment, wait_for,
+    search, select_server, set_editor_text, text, type_comment, wait_for,
 )
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
@@ -211,7 +211,7 @@ def traffic_workflow():
         wait_for(lambda: text("summary").startswith("No clients are blocked"))
 
         browser.get(f"{base}/audit")
-        wait_for(lambda: browser.find_element(By.NAME, "find")).send_keys("BOSS unblock", Keys.ENTER)
+        search("BOSS unblock")
         wait_for(lambda: text("summary").startswith("1 matching call") and "UnblockNetworks" in text("records"))
         browser.get(f"{base}/traffic?status=teapot")
         wait_for(lambda: "Not receiving traffic" in text("summary") and "teapot" in text("summary"))

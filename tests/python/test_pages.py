@@ -9,10 +9,9 @@ from axe_core_python.selenium import Axe
 from browser import sign_in
 from page_actions import (
     PAGES, browser, buttons, click, dashboard, editor_text, find_all, hafleet, page_text,
-    select_server, set_editor_text, text, wait_for,
+    retry, search, select_server, set_editor_text, text, wait_for,
 )
 from selenium.webdriver.common.by import By
-from selenium.webdriver.common.keys import Keys
 
 # Lists the elements that overflow the viewport or a clipping ancestor and cannot be scrolled into view.
 FIND_CLIPPED = """
@@ -135,18 +134,17 @@ def backend_search():
         base = sign_in(browser, url)
 
         def is_headline_visible():
-            return wait_for(lambda: browser.find_element(By.TAG_NAME, "h1")).location["y"] < 600
+            return retry(lambda: browser.find_element(By.TAG_NAME, "h1").location["y"]) < 600
 
         browser.get(f"{base}/backends?name=app123")
         wait_for(lambda: text("summary").startswith("app123: 1 of 1 server up"))
         assert is_headline_visible() and "app123" in text("picker"), page_text()
-        field = browser.find_element(By.NAME, "find")
-        field.send_keys("app27", Keys.ENTER)
+        search("app27")
         wait_for(lambda: len(find_all("#picker a")) == 10 and "app279" in text("picker"))
         assert is_headline_visible() and text("summary").startswith("app123"), page_text()
         click(wait_for(lambda: [link.text for link in find_all("#picker a") if "app274" in link.text])[0])
         wait_for(lambda: text("summary").startswith("app274"))
-        browser.find_element(By.NAME, "find").send_keys("p299", Keys.ENTER)
+        search("p299")
         wait_for(lambda: text("summary").startswith("app299"))
 
 
