@@ -247,10 +247,15 @@ impl Cluster {
     /// Polls the peers, and returns whether a quorum confirms that this node is the leader of `term` (invariant I21).
     ///
     /// Call this before changing an external system. [`View::has_quorum`] is not sufficient, because it keeps counting
-    /// unreachable peers for several seconds after a partition. A peer that has promised a later term to another node
-    /// does not confirm the term.
+    /// unreachable peers for several seconds after a partition. A peer does not confirm the term if it has promised a
+    /// later term to another node, or if it may know other voters.
     pub async fn confirm_term(&self, term: Term) -> bool {
         self.shared.writer.confirm_term(term).await
+    }
+
+    /// Like [`Cluster::confirm_term`], but accepts an earlier confirmation of `term` by the same voters.
+    pub async fn confirm_term_once(&self, term: Term) -> bool {
+        self.shared.writer.confirm_term_once(term).await
     }
 
     /// Fetches the committed revisions that this node missed before it became the leader. The leader should call this

@@ -304,6 +304,7 @@ impl Components {
             view,
             push_timeout: config.timing.push_timeout,
             prepared: Default::default(),
+            confirmed: Default::default(),
             voter_task: Default::default(),
             catch_up: Default::default(),
             acknowledged: Default::default(),

@@ -64,6 +64,15 @@ fn invariants_hold_under_random_membership_changes() {
 }
 
 #[test]
+fn node_with_outdated_voters_wins_no_vote() {
+    // In the first seed it confirmed its term and wrote DNS records (I21). In the second it won an election (I20).
+    for seed in [9_000_696, 20_004_026] {
+        let plan = Plan::from_seed(seed).with_membership_changes();
+        assert_eq!(run(&plan).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn empty_replacement_gives_a_stale_node_no_quorum() {
     let actions = [
         (15_000, stop(0)),

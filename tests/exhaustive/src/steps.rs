@@ -114,15 +114,14 @@ impl FleetModel {
         let voter = state.nodes.get_mut(election.peer)?;
         // Vote requests use the same handler as requests for heads. If `keeps_promises` is false, the peer always
         // votes for the candidate.
-        let has_promised = voter.update(|documents| match self.keeps_promises {
-            true => handlers::heads(documents, &leader, term).is_ok(),
-            false => true,
+        let heads = voter.update(|documents| match self.keeps_promises {
+            true => handlers::heads(documents, &leader, term).ok(),
+            false => Some(Vec::new()),
         })?;
-        let action = election
-            .machine
-            .on_promise(&id(election.peer)?, has_promised);
+        let (peer, candidate) = (id(election.peer)?, state.nodes.get_mut(election.candidate)?);
+        let action =
+            candidate.inspect(|documents| election.machine.on_promise(documents, &peer, heads))?;
 
-        let candidate = state.nodes.get_mut(election.candidate)?;
         // The candidate cannot win if it has learned of a later term since the election started.
         let is_term_latest = candidate.highest_term() == term;
         election.is_open = false;

@@ -11,6 +11,7 @@ use crate::exchange::client::PeerCallError;
 use crate::exchange::handlers::HandlerError;
 use crate::view::{LinkState, View};
 use crate::vote::TermVote;
+use crate::write::rules::Heads;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionAction {
@@ -114,15 +115,21 @@ impl Succession {
         Ok(term)
     }
 
-    pub fn on_promise(&mut self, from: &NodeId, has_promised: bool) -> SuccessionAction {
+    /// Records a response to the request for a promise. It has the peer's `heads` if the peer has promised.
+    pub fn on_promise(
+        &mut self,
+        documents: &Documents,
+        from: &NodeId,
+        heads: Option<Heads>,
+    ) -> SuccessionAction {
         let Some(vote) = &mut self.vote else {
             return SuccessionAction::Wait;
         };
-        let was_pending = vote.record(from, has_promised);
+        let was_pending = vote.record(documents, from, heads);
         if !was_pending {
             return SuccessionAction::Wait;
         }
-        match vote.outcome() {
+        match vote.outcome(documents) {
             Some(true) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
             Some(false) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),
             None => SuccessionAction::Wait,

@@ -14,8 +14,8 @@ use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
 
 const HISTORY_LIMIT: usize = 10;
-const PROMISED: bool = true;
-const REJECTED: bool = false;
+const PROMISED: Option<Heads> = Some(Vec::new());
+const REJECTED: Option<Heads> = None;
 const NO_LEADER: Option<NodeId> = None;
 
 fn id(name: &str) -> NodeId {
@@ -79,16 +79,16 @@ fn node_is_elected_if_a_quorum_reaches_no_leader() {
         "responses are ignored once the vote has started"
     );
     assert_eq!(
-        succession.on_promise(&id("b"), PROMISED),
+        succession.on_promise(&documents, &id("b"), PROMISED),
         SuccessionAction::Wait
     );
     assert_eq!(
-        succession.on_promise(&id("b"), PROMISED),
+        succession.on_promise(&documents, &id("b"), PROMISED),
         SuccessionAction::Wait,
         "a duplicate promise is ignored"
     );
     assert_eq!(
-        succession.on_promise(&id("d"), PROMISED),
+        succession.on_promise(&documents, &id("d"), PROMISED),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
     // Node `a` has promised term 5 to itself, so it rejects `b`'s request for the same promise (the `heads` RPC). The
@@ -126,11 +126,11 @@ fn attempt_fails_without_enough_promises() {
     succession.on_leader_response(&id("c"), Ok(NO_LEADER));
     succession.start_vote(&documents).unwrap();
     assert_eq!(
-        succession.on_promise(&id("b"), PROMISED),
+        succession.on_promise(&documents, &id("b"), PROMISED),
         SuccessionAction::Wait
     );
     assert_eq!(
-        succession.on_promise(&id("c"), REJECTED),
+        succession.on_promise(&documents, &id("c"), REJECTED),
         SuccessionAction::Finish(SuccessionOutcome::NoQuorum)
     );
 }

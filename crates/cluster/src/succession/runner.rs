@@ -84,16 +84,17 @@ impl SuccessionRunner {
             return SuccessionOutcome::NoQuorum;
         };
         let requests = peers.into_iter().map(|id| async {
-            let has_promised = match self.peer(&id) {
+            let heads = match self.peer(&id) {
                 // The `heads` RPC requests the peer's promise for `term`. It succeeds only if the peer promises.
-                Some(mut peer) => peer.heads(term).await.is_ok(),
-                None => false,
+                Some(mut peer) => peer.heads(term).await.ok(),
+                None => None,
             };
-            (id, has_promised)
+            (id, heads)
         });
         let mut responses: FuturesUnordered<_> = requests.collect();
-        while let Some((id, has_promised)) = responses.next().await {
-            if let SuccessionAction::Finish(outcome) = succession.on_promise(&id, has_promised) {
+        while let Some((id, heads)) = responses.next().await {
+            let action = succession.on_promise(&self.documents, &id, heads);
+            if let SuccessionAction::Finish(outcome) = action {
                 return outcome;
             }
         }

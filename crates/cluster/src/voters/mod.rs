@@ -2,7 +2,8 @@
 //!
 //! 1. The overrides list the voters by name and store ID. A quorum is a majority of the list in the newest stored
 //!    overrides. Other members serve, replicate and may lead, but do not vote.
-//! 2. A leader prepares its term again whenever its list changes, and first fetches any newer overrides.
+//! 2. A leader prepares its term again whenever its list changes. The promise of a peer with newer overrides counts only
+//!    once they are fetched.
 //! 3. A change takes two writes, as in Raft's joint consensus. After the first, a quorum needs a majority of both lists.
 //! 4. The second drops the old list, once the leader has committed the first in its own term, and a majority of the new
 //!    list has all committed revisions.

@@ -46,8 +46,11 @@ pub enum WriteStep {
     },
 }
 
-/// A peer's head of each document. `Ok` also means that the peer has promised the term.
-pub type HeadsResponse = Result<Vec<(DocumentKind, RevisionId)>, PeerCallError>;
+/// A node's head of each document.
+pub type Heads = Vec<(DocumentKind, RevisionId)>;
+
+/// `Ok` also means that the peer has promised the term.
+pub type HeadsResponse = Result<Heads, PeerCallError>;
 
 /// The term and the voters under which a leader acts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -451,7 +454,7 @@ pub fn replication_status(
 
 /// Returns the peer with the highest head of `kind` in `responses`, if that head is newer than the local one. Ignores
 /// the heads of other fleets, and heads whose term is implausibly far above `term`.
-pub(super) fn holder_of_newer_head<'r>(
+pub(crate) fn holder_of_newer_head<'r>(
     view: &View,
     term: Term,
     kind: DocumentKind,

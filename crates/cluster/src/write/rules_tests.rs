@@ -13,6 +13,7 @@ use crate::exchange::handlers::{self, HandlerError, Leader};
 use crate::facts::blank_report;
 use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
+use crate::vote::TermVote;
 use crate::write::Expect;
 
 /// An arbitrary random number, from which a write may generate the fleet ID.
@@ -111,6 +112,30 @@ fn leader_fetches_newer_voters_before_it_writes_another_document() {
         matches!(appended, Err(WriteError::Superseded)),
         "{appended:?}"
     );
+}
+
+#[test]
+fn node_that_missed_a_change_of_the_voters_wins_no_vote() {
+    let directory = tempfile::tempdir().unwrap();
+    let documents = open_documents(&directory, "state.redb");
+    let view = fleet_view(&["a", "b"], Term(2));
+    let (peer, kind) = (NodeId::new("b").unwrap(), DocumentKind::Overrides);
+    let body = r#"{"version":1,"voters":{"version":1,"current":{"listed":{"b":1}}}}"#;
+    let overrides = crate::documents::tests::child_of_kind(kind, None, 1, body);
+    let outcome = |heads| {
+        let peers = [peer.clone()];
+        let mut vote = TermVote::start(&local_id(), &view, Term(2), peers, &documents).unwrap();
+        vote.record(&documents, &peer, Some(heads));
+        vote.outcome(&documents)
+    };
+    let newer_heads = vec![(kind, overrides.revision_id())];
+    let newer_spec = vec![(DocumentKind::Spec, overrides.revision_id())];
+
+    assert_eq!(outcome(newer_spec), Some(true));
+    assert_eq!(outcome(newer_heads.clone()), Some(false));
+    // The peer is no longer ahead, but the vote counts the previous voters.
+    documents.adopt(overrides, &[], true).unwrap();
+    assert_eq!(outcome(newer_heads), Some(false));
 }
 
 #[test]

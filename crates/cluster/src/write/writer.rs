@@ -51,6 +51,8 @@ pub(crate) struct Writer {
     /// For each document, the last mandate that this leader prepared. A write holds the document's mutex until it has
     /// finished, so the writes of one document never overlap.
     pub(crate) prepared: [Mutex<Option<Mandate>>; DocumentKind::ALL.len()],
+    /// The last mandate that [`Writer::confirm_term`] has confirmed.
+    pub(crate) confirmed: parking_lot::Mutex<Option<Mandate>>,
     pub(crate) voter_task: parking_lot::Mutex<VoterTask>,
     /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
@@ -263,17 +265,28 @@ impl Writer {
         };
 
         let mut responses = self.request_heads(&view, &vote.pending(), term);
-        while vote.outcome().is_none()
+        while vote.outcome(&self.documents).is_none()
             && let Some((id, response)) = responses.next().await
         {
-            vote.record(&id, response.is_ok());
             if let Err(PeerCallError::LaterTerm(later)) = response
                 && !is_far_above(later, term)
             {
                 self.learn_term(later).await;
             }
+            vote.record(&self.documents, &id, response.ok());
         }
-        vote.outcome() == Some(true)
+        let is_won = vote.outcome(&self.documents) == Some(true);
+        if is_won {
+            *self.confirmed.lock() = Some(vote.mandate());
+        }
+        is_won
+    }
+
+    /// See [`Cluster::confirm_term_once`](crate::Cluster::confirm_term_once).
+    pub(crate) async fn confirm_term_once(&self, term: Term) -> bool {
+        let voters = Arc::clone(&self.documents.roll().voters);
+        let is_confirmed = *self.confirmed.lock() == Some(Mandate { term, voters });
+        is_confirmed || self.confirm_term(term).await
     }
 
     /// Waits for the writes in progress, and blocks new writes until the guards are dropped.

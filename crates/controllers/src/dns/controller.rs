@@ -67,9 +67,6 @@ pub struct DnsController {
 /// The state that lasts for one leadership term.
 struct TermState {
     term: Term,
-    /// Whether a quorum has confirmed the term. This is never reset: if a newer leader appears, the term ends and the
-    /// whole `TermState` is dropped.
-    is_confirmed: bool,
     publisher: Publisher,
     /// The spec revision from which `publication` and `listeners` were loaded.
     loaded_spec: Option<RevisionId>,
@@ -128,7 +125,6 @@ impl DnsController {
         {
             self.term_state = Some(TermState {
                 term,
-                is_confirmed: false,
                 publisher: Publisher::new(Arc::clone(&self.zones), self.budget.clone()),
                 loaded_spec: None,
                 is_on_hold: false,
@@ -210,6 +206,9 @@ impl DnsController {
         term_state: &mut TermState,
         state: &ServiceState,
     ) -> PublicationInput {
+        // The quorum in the view counts only once it has confirmed the term, unless there are no records to write.
+        let is_confirmed = term_state.publication.records.is_empty()
+            || self.fleet.cluster.confirm_term_once(term_state.term).await;
         let mut nodes = self.observe_nodes(term_state, state).await;
         term_state.behind_since.confirm(&mut nodes, Instant::now());
         PublicationInput {
@@ -218,10 +217,7 @@ impl DnsController {
                 ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
-                // The quorum in the view counts only once it has confirmed the term. No confirmation is needed if there
-                // are no records to write.
-                has_quorum: state.has_quorum
-                    && (term_state.is_confirmed || term_state.publication.records.is_empty()),
+                has_quorum: state.has_quorum && is_confirmed,
             },
             nodes,
             publication: term_state.publication.clone(),
@@ -236,9 +232,6 @@ impl DnsController {
             return Outcome::Idle("this node is not the leader");
         };
         let has_no_records = term_state.publication.records.is_empty();
-        if !term_state.is_confirmed && !has_no_records {
-            term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
-        }
         let input = self.publication_input(&mut term_state, state).await;
         let is_quorum_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
 

@@ -47,13 +47,15 @@ impl NodeProcess {
         };
         let action = match reply {
             // `Heads` is the request for a promise, so a successful response grants the promise.
-            Ok(Response::Heads(_)) => succession.on_promise(peer, true),
+            Ok(Response::Heads(heads)) => succession.on_promise(&self.documents, peer, Some(heads)),
             Ok(Response::ReachableLeader(leader)) => {
                 succession.on_leader_response(peer, Ok(injector.reported_leader(leader)))
             }
             Ok(_) => succession.on_leader_response(peer, Err(unexpected_response())),
             // The succession has a term only once it requests promises, so the failed request was for a promise.
-            Err(_) if succession.term().is_some() => succession.on_promise(peer, false),
+            Err(_) if succession.term().is_some() => {
+                succession.on_promise(&self.documents, peer, None)
+            }
             Err(error) => succession.on_leader_response(peer, Err(error)),
         };
         match action {

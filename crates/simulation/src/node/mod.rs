@@ -508,7 +508,7 @@ impl NodeProcess {
             PendingCall::Revocations(peer) => self.on_revocations_reply(peer, &reply),
             // An AWS call gets here only when it times out. `on_cloud_reply` handles the responses.
             PendingCall::Cloud => {}
-            PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
+            PendingCall::Vote(peer) => self.on_vote_reply(&peer, reply),
             PendingCall::Succession { attempt, peer } => {
                 self.on_succession_reply(attempt, &peer, reply);
             }
@@ -516,12 +516,8 @@ impl NodeProcess {
     }
 
     fn on_heads_reply(&mut self, kind_index: usize, peer: NodeId, reply: Reply) {
-        let heads = reply.and_then(|response| match response {
-            Response::Heads(heads) => Ok(heads),
-            _ => Err(unexpected_response()),
-        });
         if let Some(active) = &mut self.writes[kind_index] {
-            active.heads.push((peer, heads));
+            active.heads.push((peer, heads_of(reply)));
             active.pending_replies -= 1;
             if active.pending_replies == 0 {
                 self.on_heads_collected(kind_index);
@@ -599,6 +595,13 @@ impl NodeProcess {
         let packet = Packet::Reply { call, reply };
         self.effects.push(Effect::Send { to: from, packet });
     }
+}
+
+fn heads_of(reply: Reply) -> write::HeadsResponse {
+    reply.and_then(|response| match response {
+        Response::Heads(heads) => Ok(heads),
+        _ => Err(unexpected_response()),
+    })
 }
 
 fn unexpected_response() -> PeerCallError {

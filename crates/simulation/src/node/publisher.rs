@@ -2,7 +2,7 @@
 //!
 //! A *round* reads both resources and changes those that are out of date. In a *vote*, a quorum confirms that the
 //! leader's term is still current (I21). Every round starts with a vote, until the leader has won such a vote in its
-//! term. In addition, every Elastic IP move needs its own vote.
+//! term and with its current voters. In addition, every Elastic IP move needs its own vote.
 //!
 //! A *rival* is another leader, for example across a partition. A leader without a quorum may make changes once all
 //! rivals have been inactive for [`LEASE`].
@@ -10,13 +10,16 @@
 //! The `injector` can plant a deliberate bug, to test that the simulation finds the bug. Normally it changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use hafleet_cluster::View;
 use hafleet_cluster::leadership::Role;
+use hafleet_cluster::machines::write::Mandate;
 use hafleet_cluster::machines::{PeerCallError, TermVote, is_far_above, write};
 use hafleet_model::floating_ip::Fence;
 use hafleet_model::{NodeId, Term};
 
-use super::{Effect, NodeProcess, PendingCall, index_of};
+use super::{Effect, NodeProcess, PendingCall, heads_of, index_of};
 use crate::elastic_ip::Association;
 use crate::packet::{CloudReply, CloudRequest, QuorumContext, Reply, Request};
 use crate::plan::Millis;
@@ -32,7 +35,9 @@ pub(super) struct Publisher {
     term: Term,
     term_started: Millis,
     round_started: Millis,
-    /// Whether a quorum has confirmed `term`.
+    /// The term and the voters of the last vote that the leader has won.
+    confirmed: Option<Mandate>,
+    /// Whether a quorum had confirmed `term` when this round started.
     is_confirmed: bool,
     /// The vote in progress, and the step that follows it.
     vote: Option<(TermVote, AfterVote)>,
@@ -77,10 +82,14 @@ impl NodeProcess {
             };
         }
         self.publisher.round_started = now;
-        match self.publisher.is_confirmed {
-            true => self.call_cloud(CloudRequest::Read),
+        match self.publisher.confirmed == Some(Mandate::of(&self.voting_view())) {
+            true => self.finish_vote(AfterVote::Read, true),
             false => self.confirm_term(AfterVote::Read),
         }
+    }
+
+    fn voting_view(&self) -> Arc<View> {
+        write::with_stored_voters(&self.view, &self.documents)
     }
 
     fn call_cloud(&mut self, request: CloudRequest) {
@@ -122,7 +131,7 @@ impl NodeProcess {
                 ),
                 None => {
                     // This node has no connection to the peer, so the peer cannot confirm the term.
-                    vote.record(&peer, false);
+                    vote.record(&self.documents, &peer, None);
                 }
             }
         }
@@ -130,7 +139,7 @@ impl NodeProcess {
     }
 
     fn start_vote_if_winnable(&self, term: Term) -> Option<TermVote> {
-        let view = &self.view;
+        let view = &self.voting_view();
         if view.leadership.role != Role::Leader(term) || !view.has_quorum() {
             return None;
         }
@@ -138,23 +147,27 @@ impl NodeProcess {
         TermVote::start(&self.id, view, term, peers, &self.documents).ok()
     }
 
-    pub(super) fn on_vote_reply(&mut self, peer: &NodeId, reply: &Reply) {
+    pub(super) fn on_vote_reply(&mut self, peer: &NodeId, reply: Reply) {
         if let Err(PeerCallError::LaterTerm(later)) = reply
-            && !is_far_above(*later, self.publisher.term)
+            && !is_far_above(later, self.publisher.term)
         {
-            self.learn_term(Some(*later));
+            self.learn_term(Some(later));
         }
         if let Some((mut vote, next)) = self.publisher.vote.take() {
-            vote.record(peer, reply.is_ok());
+            vote.record(&self.documents, peer, heads_of(reply).ok());
             self.continue_vote(vote, next);
         }
     }
 
     fn continue_vote(&mut self, vote: TermVote, next: AfterVote) {
-        match vote.outcome() {
-            Some(is_won) => self.finish_vote(next, is_won),
-            None => self.publisher.vote = Some((vote, next)),
+        let Some(is_won) = vote.outcome(&self.documents) else {
+            self.publisher.vote = Some((vote, next));
+            return;
+        };
+        if is_won {
+            self.publisher.confirmed = Some(vote.mandate());
         }
+        self.finish_vote(next, is_won);
     }
 
     fn finish_vote(&mut self, next: AfterVote, is_won: bool) {

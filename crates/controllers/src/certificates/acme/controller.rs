@@ -61,8 +61,6 @@ pub struct AcmeController {
     /// Watched because the overrides record a rollout's candidate, and whether the fleet is on hold after a restore.
     overrides: watch::Receiver<Option<Arc<Document>>>,
     had_quorum: bool,
-    /// The last term in which a quorum confirmed this node as the leader.
-    confirmed_term: Option<Term>,
     /// The scheduler and the running tasks. They are discarded when the term ends.
     term_state: Option<TermState>,
     /// The time of the next round while the scheduler has work. If `None`, the next round follows [`SCHEDULE`].
@@ -92,7 +90,6 @@ impl AcmeController {
             secrets: cluster.document(DocumentKind::Secrets),
             overrides: cluster.document(DocumentKind::Overrides),
             had_quorum: false,
-            confirmed_term: None,
             term_state: None,
             next_round: None,
             conditions: ConditionReporter::new(&cluster, CONDITIONS),
@@ -295,11 +292,9 @@ impl LeaderTask for AcmeController {
         // A new `TermState` deletes the challenge records of earlier leaders. A quorum must therefore confirm the term
         // first (invariant I21).
         let needs_confirmation = !spec.certificates.is_empty();
-        if needs_confirmation && self.confirmed_term != Some(term) {
-            if !self.cluster.confirm_term(term).await {
-                return Outcome::defer(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
-            }
-            self.confirmed_term = Some(term);
+        if needs_confirmation && !self.cluster.confirm_term_once(term).await {
+            self.term_state = state_of_term;
+            return Outcome::defer(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
         }
         let mut state = state_of_term.unwrap_or_else(|| {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
