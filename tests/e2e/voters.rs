@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
+use hafleet_tests::fault::SlowUplink;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::request::{RESPONSE_TIMEOUT, RequestError, http_get_from};
 use hafleet_tests::{Fleet, repeat_for, wait_for, wait_until};
@@ -254,6 +255,45 @@ fn leave_that_would_end_the_quorum_is_rejected() {
     client.run_until_success(&leave);
     fleet.wait_voters(&[1]);
     apply(&fleet, 1, "alone");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_voter_cannot_leave_before_another_node_has_its_data() {
+    let fleet = Fleet::builder().nodes(2).prepare();
+    found(&fleet, &[1], "first");
+    // Random comments cannot be compressed, so this spec takes over a minute to reach the joiner.
+    let comment = |_| format!("# {:032x}\n", rand::random::<u128>());
+    let padding: String = (0..100_000).map(comment).collect();
+    let client = fleet.client_for(1);
+    client
+        .apply(&(padding + &fleet.spec("large")), &[])
+        .expect_code(0);
+    let uplink = SlowUplink::with_rate(1, 200);
+    uplink.apply_to(&fleet);
+    fleet.start_with_seeds(2, &[1]);
+    wait_until("the voter sees the joiner", FLEET_TIMEOUT, || {
+        let is_live = |node: &v1::NodeStatus| node.liveness() == v1::node_status::Liveness::Live;
+        (fleet.status_of(1))
+            .is_ok_and(|status| status.nodes.into_iter().filter(is_live).count() == 2)
+    });
+
+    let leave = [
+        "node",
+        "leave",
+        "n1",
+        "--now",
+        "--yes",
+        "--force-without-majority",
+    ];
+    let rejected = client.run(&leave);
+    rejected.expect_failure(EXIT_REFUSED, &["n2 (does not vote yet)"]);
+
+    uplink.remove_from(&fleet);
+    fleet.wait_voters(&[1, 2]);
+    client.run_until_success(&leave[..5]);
+    fleet.wait_served_by(&[2], "large");
+    apply(&fleet, 2, "alone");
 }
 
 #[test]

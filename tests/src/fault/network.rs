@@ -176,22 +176,33 @@ impl Fault for FlappingLink {
     }
 }
 
-/// Limits everything that one node sends to 4 Mbit/s, with a short queue that drops the excess.
+/// Limits everything that one node sends, by default to 4 Mbit/s, with a short queue that drops the excess.
 #[derive(Debug)]
 pub struct SlowUplink {
     node: usize,
+    kilobits_per_second: u32,
 }
 
 impl SlowUplink {
     pub fn new(node: usize) -> Self {
-        Self { node }
+        Self::with_rate(node, 4_000)
+    }
+
+    pub fn with_rate(node: usize, kilobits_per_second: u32) -> Self {
+        Self {
+            node,
+            kilobits_per_second,
+        }
     }
 
     pub fn apply_to(&self, fleet: &Fleet) {
-        self.run_tc(
-            fleet,
-            "add dev eth0 root tbf rate 4mbit burst 16k latency 20ms",
-        );
+        let rate = self.kilobits_per_second;
+        let arguments = format!("add dev eth0 root tbf rate {rate}kbit burst 16k latency 20ms");
+        self.run_tc(fleet, &arguments);
+    }
+
+    pub fn remove_from(&self, fleet: &Fleet) {
+        self.run_tc(fleet, "del dev eth0 root");
     }
 
     fn run_tc(&self, fleet: &Fleet, arguments: &str) {
@@ -203,7 +214,8 @@ impl SlowUplink {
 
 impl fmt::Display for SlowUplink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {} can send only 4 Mbit/s", self.node)
+        let (node, rate) = (self.node, self.kilobits_per_second);
+        write!(f, "node {node} can send only {rate} kbit/s")
     }
 }
 
@@ -213,7 +225,7 @@ impl Fault for SlowUplink {
     }
 
     fn recover(&mut self, runner: &FaultRunner) {
-        self.run_tc(runner.fleet(), "del dev eth0 root");
+        self.remove_from(runner.fleet());
     }
 }
 

@@ -19,6 +19,7 @@ use hafleet_state::Fleet;
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Response};
 
+use crate::overrides::removal;
 use crate::overrides::rpc::write_override;
 
 /// The reason that a leaving node gossips for being unfit to lead.
@@ -66,6 +67,7 @@ pub async fn leave<A: Admin>(
     if fleet.live_peers().is_empty() {
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
+    require_successors(fleet, request.force_without_majority).await?;
     tracing::info!(by = author, "leaving the fleet");
     fleet.cluster.resign(Some(UNFIT_REASON));
     match request_removal(fleet, client, &request).await {
@@ -86,6 +88,19 @@ pub async fn leave<A: Admin>(
             Err(failure.into())
         }
     }
+}
+
+/// Fails unless the other nodes can continue without this one. The leader checks that too, but only after this node has
+/// resigned, and a successor without the documents does not know the voters.
+///
+/// The only voter cannot leave even by force, because it may have the only copy of the documents.
+async fn require_successors(fleet: &Fleet, is_forced: bool) -> Result<(), Failure> {
+    let view = fleet.view();
+    if is_forced && view.live_peers().any(|peer| view.votes(peer)) {
+        return Ok(());
+    }
+    removal::wait_for_votes(fleet, &fleet.node).await;
+    removal::require_remaining_quorum(fleet, &fleet.view(), &fleet.node)
 }
 
 /// Handles `AcceptLeave` on the leader: records that the calling node has left.

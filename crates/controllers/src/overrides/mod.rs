@@ -4,6 +4,6 @@
 mod change;
 pub mod expiry;
 pub mod maintenance;
-mod removal;
+pub(crate) mod removal;
 pub mod rpc;
 mod targets;
