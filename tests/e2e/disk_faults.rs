@@ -126,9 +126,11 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     // first drain fails to write, which closes the store. The second drain tests the error message of the closed store.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
-        let rejected = fleet.client().run(&drain);
-        assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
+        let failed = fleet.client().run(&drain);
+        failed.expect_failure(
+            EXIT_OUTCOME_UNKNOWN,
+            &[&path, "Read-only file system", "repair "],
+        );
     }
     fleet.assert_serves(1, "first");
     assert_eq!(fleet.spec_revision(1), revision);

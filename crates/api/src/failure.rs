@@ -230,6 +230,13 @@ impl Failure {
         Self::invalid("backend", format!("{backend:?} has no sources{others}"))
     }
 
+    /// Returns the error of a write that the leader's disk did not confirm, although it may have stored it.
+    pub fn unconfirmed_by_disk(cause: &str) -> Self {
+        Self::Internal(format!(
+            "{cause}. If the change has reached the disk, it {MAY_TAKE_EFFECT}; see `hafleet status`"
+        ))
+    }
+
     /// Adds to a [`Failure::NoQuorum`] that a rollout's candidate already has the change, which a promotion would apply.
     #[must_use]
     pub fn after_candidate_edit(self) -> Self {
@@ -450,10 +457,11 @@ pub fn is_no_quorum(status: &Status) -> bool {
     has_reason(status, reason::NO_MAJORITY)
 }
 
-/// Returns whether the failed write may take effect nevertheless; see [`Failure::NotCommitted`] and
-/// [`Failure::after_candidate_edit`]. Only the message distinguishes such a status from a rejection.
+/// Returns whether the failed write may take effect nevertheless; see [`Failure::NotCommitted`],
+/// [`Failure::after_candidate_edit`] and [`Failure::unconfirmed_by_disk`]. Only the message identifies such a status.
 pub fn may_take_effect(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.message().contains(MAY_TAKE_EFFECT)
+    matches!(status.code(), Code::FailedPrecondition | Code::Internal)
+        && status.message().contains(MAY_TAKE_EFFECT)
 }
 
 pub fn is_certificate_in_use(status: &Status) -> bool {

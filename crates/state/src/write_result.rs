@@ -246,6 +246,7 @@ pub fn write_failure(error: WriteError) -> Failure {
             ..
         } => Failure::Conflict { expected, current },
         WriteError::TooLarge { what, .. } => Failure::invalid(what, message),
+        WriteError::Store(_) => Failure::unconfirmed_by_disk(&message),
         _ => Failure::Internal(message),
     }
 }
