@@ -184,7 +184,7 @@ impl<'a> HealthSnapshot<'a> {
             ),
             None => (
                 format!("Missing: {}. Load balancers keep serving", format_names(&missing)),
-                "`systemctl restart hafleet` on the missing nodes".to_owned(),
+                "`systemctl restart hafleet` on the missing nodes; if one is permanently lost, `hafleet node remove NODE --force-without-majority`".to_owned(),
             ),
         };
         Some(Problem {
