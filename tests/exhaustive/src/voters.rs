@@ -33,6 +33,8 @@ pub struct VoterModel {
 /// How many more steps of each kind a path may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Budget {
+    /// Steps of any kind.
+    pub steps: u8,
     pub terms: u8,
     pub specs: u8,
     pub removals: u8,
@@ -348,11 +350,15 @@ impl Model for VoterModel {
 
     fn actions(&self, state: &VoterState, actions: &mut Vec<VoterAction>) {
         let Budget {
+            steps: 1..,
             specs,
             removals,
             wipes,
             ..
-        } = state.budget;
+        } = state.budget
+        else {
+            return;
+        };
         for leader in 0..NODES {
             for reached in (0..1 << NODES).filter(|reached| reached & (1 << leader) != 0) {
                 let dead = members(!reached).filter(|node| removals > 0 && *node != JOINER);
@@ -383,6 +389,7 @@ impl Model for VoterModel {
 
     fn next_state(&self, state: &VoterState, action: VoterAction) -> Option<VoterState> {
         let mut next = state.clone();
+        spend(&mut next.budget.steps)?;
         match action {
             VoterAction::Write {
                 leader,

@@ -4,6 +4,7 @@ use hafleet_exhaustive::{Budget, COMMITS_SURVIVE, VOTERS_CHANGE, VoterModel};
 use stateright::{Checker, Model as _};
 
 const LOST_DISK: Budget = Budget {
+    steps: 4,
     terms: 2,
     specs: 2,
     removals: 0,
@@ -14,16 +15,13 @@ const REMOVAL: Budget = Budget {
     wipes: 0,
     ..LOST_DISK
 };
-/// The initial state counts as depth 1.
-const DEPTH: usize = 6;
 
 fn explore(lists_voters: bool, budget: Budget) -> impl Checker<VoterModel> {
     let builder = VoterModel {
         lists_voters,
         budget,
     }
-    .checker()
-    .target_max_depth(DEPTH);
+    .checker();
     let checker = builder
         .finish_when(stateright::HasDiscoveries::AnyFailures)
         .spawn_bfs()
