@@ -4,7 +4,7 @@
 //! All but the state file are stored in a *map directory*, which is named after a digest of their content.
 //! `haproxy.cfg` refers to that directory, so replacing or restoring `haproxy.cfg` atomically switches these files too.
 //!
-//! Each map directory also has a copy of the blocklist maps, and an empty map for traffic capture. These maps are
+//! Each map directory also has a copy of the blocklist maps, and empty maps for traffic sampling. These maps are
 //! not part of the digest, so the blocklist can be updated in place.
 
 use std::fs;
@@ -16,8 +16,8 @@ use hafleet_model::Digest;
 
 use crate::files::{self, FileError, Files, UnsyncedFiles};
 use crate::render::{
-    BLOCKLIST_MAP, CAPTURE_MAP, CertificateList, MAPS_DIR_VAR, RenderedConfig, RenderedSpecFile,
-    SPEC_FILES_DIR, USER_AGENT_MAP,
+    BLOCKLIST_MAP, CAPTURE_MAP, CertificateList, LATENCY_MAP, MAPS_DIR_VAR, RenderedConfig,
+    RenderedSpecFile, SPEC_FILES_DIR, USER_AGENT_MAP,
 };
 use crate::state_file;
 
@@ -25,6 +25,8 @@ use crate::state_file;
 const DIR_NAME_LENGTH: usize = 16;
 
 pub(crate) const BLOCKLIST_MAPS: [&str; 2] = [BLOCKLIST_MAP, USER_AGENT_MAP];
+/// The maps whose files stay empty, because the agent fills them only at runtime.
+const SAMPLING_MAPS: [&str; 2] = [CAPTURE_MAP, LATENCY_MAP];
 
 /// The newest text of a blocklist map.
 #[derive(Debug, Default)]
@@ -81,7 +83,9 @@ impl Files {
             write_unsynced_if_changed(&mut unsynced, path, &text)?;
         }
         self.copy_blocklist(&dir, &mut unsynced)?;
-        write_unsynced_if_changed(&mut unsynced, dir.join(CAPTURE_MAP), "")?;
+        for name in SAMPLING_MAPS {
+            write_unsynced_if_changed(&mut unsynced, dir.join(name), "")?;
+        }
         if rendered.spec_files().is_empty() {
             return Ok(unsynced);
         }
@@ -182,13 +186,13 @@ impl Files {
         let Ok(entries) = fs::read_dir(self.maps_root()) else {
             return;
         };
-        // Skip the blocklist and capture maps that are directly in `maps_root`. Configurations without a map directory
+        // Skip the blocklist and sampling maps that are directly in `maps_root`. Configurations without a map directory
         // use these files.
         let entries = entries.flatten();
         let entries: Vec<_> = entries
             .filter(|entry| {
-                BLOCKLIST_MAPS.iter().all(|name| entry.file_name() != *name)
-                    && entry.file_name() != CAPTURE_MAP
+                let mut shared_maps = BLOCKLIST_MAPS.into_iter().chain(SAMPLING_MAPS);
+                shared_maps.all(|name| entry.file_name() != name)
             })
             .collect();
         // Fast path: the current directory is usually the only one.
@@ -234,7 +238,7 @@ pub(crate) fn write_transient(path: &Path, text: &str) -> std::io::Result<()> {
 /// Writes the auxiliary files of `rendered` and an empty blocklist into the temporary directory `dir`, for validation.
 pub(crate) fn write_aux_files(dir: &Path, rendered: &RenderedConfig) -> std::io::Result<()> {
     files_in(dir, rendered).try_for_each(|(path, text)| write_transient(&path, &text))?;
-    let mut empty_maps = BLOCKLIST_MAPS.into_iter().chain([CAPTURE_MAP]);
+    let mut empty_maps = BLOCKLIST_MAPS.into_iter().chain(SAMPLING_MAPS);
     empty_maps.try_for_each(|name| write_transient(&dir.join(name), ""))?;
     if rendered.spec_files().is_empty() {
         return Ok(());

@@ -59,10 +59,11 @@ pub use handover::{FirewallChoice, HandoverError, SelectedHandover, Strategy};
 pub use plan::{Plan, Step};
 pub use process::{ProcessId, ProcessMode, ServiceError, StartError};
 pub use proxy::capture;
+pub use proxy::latency;
 pub use proxy::{
-    ApplyError, ApplyOutcome, BlockCounts, BlockError, Blocker, HandoverChoice, Hang, Inspector,
-    LogEvent, ManualStates, NodeTraffic, OldProcess, OldServer, OldServers, OpenError, PlanError,
-    Proxy, RawStats, RestoreOutcome, Settings, UnexpectedExit, VerifyError,
+    ApplyError, ApplyOutcome, BackendTraffic, BlockCounts, BlockError, Blocker, HandoverChoice,
+    Hang, Inspector, LogEvent, ManualStates, NodeTraffic, OldProcess, OldServer, OldServers,
+    OpenError, PlanError, Proxy, RawStats, RestoreOutcome, Settings, UnexpectedExit, VerifyError,
 };
 pub use render::{
     Listener, RawServer, ReloadSignature, RenderError, RenderedConfig, RenderedServer, render,

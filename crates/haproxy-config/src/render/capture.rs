@@ -11,6 +11,7 @@ use hafleet_model::Spec;
 use hafleet_model::spec::{Diagnostic, Frontend, Mode};
 
 use super::failure_capture::{self, FAILURE_RING, HeaderStore};
+use super::latency::{self, LATENCY_RING, is_latency_line};
 use super::lines::Lines;
 use crate::text::{Inheritance, keyword, plain_words, sections};
 use crate::version::Version;
@@ -25,9 +26,10 @@ pub const CAPTURE_RING: &str = "hafleet_capture";
 const SPEC_PATH: &str = "traffic_capture";
 
 /// The name and the settings of each ring.
-const RINGS: [(&str, [&str; 3]); 2] = [
+const RINGS: [(&str, [&str; 3]); 3] = [
     (CAPTURE_RING, ["format raw", "maxlen 8192", "size 1048576"]),
     (FAILURE_RING, failure_capture::RING_SETTINGS),
+    (LATENCY_RING, latency::RING_SETTINGS),
 ];
 
 /// Starts the record. It saves the request's fields in a variable before other rules can rewrite them.
@@ -155,7 +157,7 @@ impl CaptureLevel {
 
 /// Returns whether `line` is a capture rule. Such a line does not affect clients.
 pub fn is_capture_line(line: &str) -> bool {
-    is_live_line(line) || failure_capture::is_generated_line(line)
+    is_live_line(line) || failure_capture::is_generated_line(line) || is_latency_line(line)
 }
 
 pub(crate) fn is_capture_ring(name: &str) -> bool {
@@ -199,6 +201,7 @@ pub(super) fn write_response_rules(
     if level == CaptureLevel::Off {
         return;
     }
+    lines.line(path, latency::RULE).end();
     lines.line(path, SKIP_RULE).end();
     let line = lines.line(path, FORMAT_ACTION);
     line.word(level.record_format(SAVED_FIELDS))

@@ -30,6 +30,7 @@ mod global_defaults;
 mod grpc_check;
 mod headers;
 mod http3;
+mod latency;
 mod lines;
 mod listener;
 mod lists;
@@ -96,6 +97,7 @@ pub use early_rules::{
 pub use failure_capture::FAILURE_RING;
 pub(crate) use forwarded::DELETE_LOOKALIKE_HEADERS;
 pub use hafleet_model::overrides::AdminState;
+pub use latency::{LATENCY_LEASE_KEY, LATENCY_MAP, LATENCY_RING, is_latency_line};
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
 pub use local_peer::PEER_SOCKET;
 pub use maintenance::is_maintenance_line;

@@ -88,6 +88,11 @@ ring hafleet_failures
     maxlen 8192
     size 262144
 
+ring hafleet_latency
+    format raw
+    maxlen 1024
+    size 262144
+
 defaults
     mode http
     option idle-close-on-response
@@ -130,6 +135,7 @@ frontend web
     use_backend %[var(txn.hafleet_backend)] if { "str(.),map_beg('${HAFLEET_MAPS}/web.wildcards.map')" -m found } { "var(txn.hafleet_host),field(-1,.,10),regsub('^[^.]*([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?([.][^.]*)?','\\9\\8\\7\\6\\5\\4\\3\\2\\1.'),map_beg('${HAFLEET_MAPS}/web.wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m found } !{ "var(txn.hafleet_host),map_end('${HAFLEET_MAPS}/web.long-wildcards.map'),concat(,txn.hafleet_path),set-var(txn.hafleet_route)" -m len 0 } { "var(txn.hafleet_route),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     use_backend %[var(txn.hafleet_backend)] if { "var(txn.hafleet_path),map_beg('${HAFLEET_MAPS}/web.paths.map'),set-var(txn.hafleet_backend)" -m found }
     default_backend app
+    http-after-response set-var(txn.hafleet_latency) date(0,us),sub(txn.hafleet_start),concat(/,txn.hafleet_mask),concat(/,txn.hafleet_latency),debug(latency,hafleet_latency) if { "be_name,map_str_int('${HAFLEET_MAPS}/latency.map',0),and(txn.hafleet_start)" eq 0 } { "str(*),map_str_int('${HAFLEET_MAPS}/latency.map'),sub(txn.hafleet_start)" gt 0 } { fe_id,set-var(txn.hafleet_latency) -m found } !{ be_id,sub(txn.hafleet_latency) eq 0 } { "be_name,set-var(txn.hafleet_latency),map_str_int('${HAFLEET_MAPS}/latency.map',0),set-var(txn.hafleet_mask)" -m found }
     http-after-response allow if { status lt 500 } !{ var(txn.hafleet_capture) -m found }
     http-after-response set-var-fmt(txn.hafleet_capture) '[%[var(txn.hafleet_capture)],"%[date(0,us)]","%[src]","%[status]","%[fe_name]","%[be_name]","%[srv_name]","%[res.hdr_val(content-length)]","%[res.hdr_val(grpc-status)]","%[unique-id,bytes(0,128),json]"]' if { var(txn.hafleet_capture) -m found }
     http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)

@@ -22,6 +22,7 @@ use super::acme::ACME_CHALLENGE_RULES;
 use super::capture::CaptureLevel;
 use super::early_rules::BLOCKLIST_DENY_RULES;
 use super::failure_capture::FAILURE_RING;
+use super::latency;
 use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Expansion, Template, TemplateError};
@@ -66,8 +67,7 @@ pub(super) fn expand(
             "acme": ACME_CHALLENGE_RULES.join("\n"),
             "blocks": http_deny_rule,
             "capture_ring": capture.ring_text(),
-            // A template with a copy of the ring section from an earlier release lacks the second ring.
-            "capture": capture.rules_text(source.contains("capture_ring") || source.contains(FAILURE_RING)),
+            "capture": capture_rules(source, capture),
         }),
         certificates: Some(CertificateFiles {
             fleet: fleet_paths.collect(),
@@ -77,6 +77,16 @@ pub(super) fn expand(
     engine
         .expand(template)
         .map_err(|error| to_diagnostic(error).into())
+}
+
+/// Returns the capture rules for the template `source`. A template with its own copy of the ring sections may lack some.
+fn capture_rules(source: &str, capture: CaptureLevel) -> String {
+    let has_all_rings = source.contains("capture_ring");
+    let rules = capture.rules_text(has_all_rings || source.contains(FAILURE_RING));
+    match has_all_rings && capture != CaptureLevel::Off {
+        true => format!("{rules}\n{}", latency::RULE),
+        false => rules,
+    }
 }
 
 fn to_diagnostic(error: TemplateError) -> Diagnostic {

@@ -15,6 +15,7 @@
 mod adopt;
 mod apply;
 mod availability;
+mod backend_traffic;
 mod blocker;
 pub mod capture;
 mod changed_files;
@@ -25,6 +26,7 @@ mod file_drift;
 mod host_addresses;
 mod inspector;
 mod interrupted_apply;
+pub mod latency;
 mod libraries;
 mod local_peer;
 mod log_stream;
@@ -76,6 +78,7 @@ use crate::render::{RenderError, RenderedConfig};
 
 pub use crate::handover::{FirewallChoice, HandoverChoice};
 pub use apply::ApplyOutcome;
+pub use backend_traffic::BackendTraffic;
 pub(crate) use blocker::blocklist_maps;
 pub use blocker::{BlockCounts, BlockError, Blocker};
 pub use error::{ApplyError, OpenError, PlanError};

@@ -16,6 +16,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::RawStats;
 use super::adopt::ActiveProcess;
+use super::backend_traffic::{BackendTally, BackendTraffic};
 use super::old_servers::{self, OldServers};
 use super::traffic::{NodeTraffic, TrafficAccumulator};
 use crate::process::ProcessId;
@@ -40,6 +41,7 @@ struct SessionState {
     /// The final raw statistics of the processes that have exited since the last call to `OldStats::raw_stats`.
     final_stats: Vec<RawStats>,
     accumulator: TrafficAccumulator,
+    backends: BackendTally,
 }
 
 impl OldStats {
@@ -81,15 +83,17 @@ impl OldStats {
                 continue;
             };
             let is_stopping = info.lines().any(|line| line == "Stopping: 1");
-            let Some(counters) = query_traffic(&mut session).await else {
+            let Some(page) = query_traffic(&mut session).await else {
                 continue;
             };
+            let counters = TrafficTotals::from_statistics(&page);
             // Keep the session if the process has not been soft-stopped yet, or still has clients.
             if !is_stopping || counters.connections > 0 {
                 state.sessions.push((process, session));
                 continue;
             }
             state.accumulator.record_final(process, counters);
+            state.backends.record(process, &page);
             if collects_raw_stats {
                 state
                     .final_stats
@@ -115,7 +119,7 @@ impl OldStats {
     /// cannot cause a process to be missed or counted twice.
     pub(super) async fn total_traffic(
         &self,
-        active_sample: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
+        active_sample: Option<(ProcessId, Result<Statistics, RuntimeError>)>,
         active_process_now: impl Fn() -> Option<ProcessId>,
     ) -> Option<Result<NodeTraffic, RuntimeError>> {
         let mut state = self.state.lock().await;
@@ -140,6 +144,11 @@ impl OldStats {
                 Err(error) => return Some(Err(error)),
             };
         }
+        state.backends.record_all(&samples);
+        let samples: BTreeMap<_, _> = samples
+            .iter()
+            .map(|(process, page)| (*process, TrafficTotals::from_statistics(page)))
+            .collect();
         let old_samples = samples
             .iter()
             .filter(|(process, _)| Some(**process) != active_process);
@@ -150,6 +159,10 @@ impl OldStats {
             total: state.accumulator.sum(samples),
             is_serving: active_process.is_some(),
         }))
+    }
+
+    pub(super) async fn take_backend_traffic(&self) -> BTreeMap<String, BackendTraffic> {
+        self.state.lock().await.backends.take()
     }
 
     /// Returns the raw statistics of all old processes. A process that has exited is included only once, with its final
@@ -211,12 +224,9 @@ async fn open_session(current: &ActiveProcess) -> Result<Session, RuntimeError> 
 }
 
 /// Queries a process's traffic counters. Returns `None` if it has exited.
-async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
+async fn query_traffic(session: &mut Session) -> Option<Statistics> {
     let page = session.query(&Command::show_traffic()).await.ok()?;
-    Statistics::parse(&page)
-        .ok()
-        .as_ref()
-        .map(TrafficTotals::from_statistics)
+    Statistics::parse(&page).ok()
 }
 
 /// Queries `show stat` and `show info`. Returns `None` if the process has exited.

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hafleet_statistics::{Statistics, TrafficTotals};
+use hafleet_statistics::Statistics;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::sleep;
@@ -286,9 +286,8 @@ impl RuntimeSocket {
             .await
     }
 
-    pub(crate) async fn traffic(&self) -> Result<TrafficTotals, RuntimeError> {
-        let statistics = self.query_statistics(&Command::show_traffic()).await?;
-        Ok(TrafficTotals::from_statistics(&statistics))
+    pub(crate) async fn traffic(&self) -> Result<Statistics, RuntimeError> {
+        self.query_statistics(&Command::show_traffic()).await
     }
 
     /// Runs `show stat` for servers only.

@@ -20,7 +20,7 @@ use crate::web::{spawn_app, spawn_slow_app};
 const WEB: &str = "127.0.0.1:8080";
 
 /// Builds a spec that denies `/denied` and rewrites all other paths. Changing `maxconn` forces a reload.
-fn spec(app: SocketAddr, maxconn: u16) -> String {
+pub(crate) fn spec(app: SocketAddr, maxconn: u16) -> String {
     format!(
         "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  default_backend: app\n  \
          raw: ['http-request deny if {{ path /denied }}', 'http-request set-path /rewritten']\n\
@@ -30,7 +30,7 @@ fn spec(app: SocketAddr, maxconn: u16) -> String {
 }
 
 /// Sends a request and returns the response. `head` has the request line and headers, without the last line break.
-async fn send(head: &str) -> String {
+pub(crate) async fn send(head: &str) -> String {
     let mut stream = TcpStream::connect(WEB).await.unwrap();
     let request = format!("{head}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -39,6 +39,7 @@ mod health;
 mod http3;
 mod import;
 mod import_equivalence;
+mod latency;
 mod lengths;
 mod logging;
 mod lookup_equivalence;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use hafleet_statistics::Statistics;
 
+use super::super::backend_traffic::BackendTraffic;
 use super::super::old_processes;
 use super::super::old_servers::OldServers;
 use super::super::traffic::NodeTraffic;
@@ -66,6 +67,11 @@ impl Inspector {
                 return result;
             }
         }
+    }
+
+    /// Returns the traffic that [`Self::traffic`] has found since the previous call, for each backend that had any.
+    pub async fn take_backend_traffic(&self) -> BTreeMap<String, BackendTraffic> {
+        self.old_stats().take_backend_traffic().await
     }
 
     /// Returns the number of client connections to the active process, and the time after a reload at which that
