@@ -114,6 +114,7 @@ mod terminal_safety;
 mod top;
 mod traffic;
 mod traffic_analysis;
+mod traffic_history;
 mod traffic_metrics;
 mod untrusted_peers;
 mod update;

@@ -51,7 +51,7 @@ fn connect_and_request(
 }
 
 /// Fetches `path` from the agent's HTTP listener on node 1. `identity` is the directory with the client certificate.
-fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
+pub(crate) fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-s", "-k", "--max-time", "20", "--cert"])
         .arg(identity.join("cert.pem"))
@@ -62,7 +62,7 @@ fn fetch_page(fleet: &Fleet, identity: &Path, path: &str) -> String {
 }
 
 /// Parses the number that follows `prefix`. The number may have thousands separators, as in `1,204`.
-fn number_after(text: &str, prefix: &str) -> Option<f64> {
+pub(crate) fn number_after(text: &str, prefix: &str) -> Option<f64> {
     let (_, rest) = text.split_once(prefix)?;
     let end = rest.find(|c: char| !c.is_ascii_digit() && !".,".contains(c))?;
     rest[..end].replace(',', "").parse().ok()

@@ -155,13 +155,35 @@ impl CliClient<'_> {
     /// # Errors
     /// Returns the error of each endpoint if none responds.
     pub fn status(&self) -> Result<v1::FleetStatus, String> {
+        let credentials = self.credentials()?;
+        self.in_namespace(|| runtime().block_on(fetch_status(&credentials, &self.endpoints)))
+    }
+
+    /// Returns the first endpoint's own record of the last `seconds`. An empty `backend` selects all traffic.
+    pub fn traffic_history(
+        &self,
+        backend: &str,
+        seconds: u32,
+    ) -> Result<v1::TrafficHistory, String> {
+        let (credentials, backend) = (self.credentials()?, backend.to_owned());
+        let request = v1::GetNodeRequest {
+            traffic_history: Some(v1::TrafficHistoryQuery { backend, seconds }),
+            ..Default::default()
+        };
+        let endpoint = &self.endpoints[0];
+        self.in_namespace(|| runtime().block_on(fetch_history(&credentials, endpoint, request)))
+    }
+
+    fn credentials(&self) -> Result<Credentials, String> {
         let identity = self.identity.as_ref().ok_or("no identity was given")?;
         let files = IdentityFiles::from_directory(identity);
-        let credentials = Credentials::load(&files).map_err(|error| error.to_string())?;
-        let fetch = || runtime().block_on(fetch_status(&credentials, &self.endpoints));
+        Credentials::load(&files).map_err(|error| error.to_string())
+    }
+
+    fn in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         match self.namespace {
-            Some(namespace) => namespace.run(fetch),
-            None => fetch(),
+            Some(namespace) => namespace.run(work),
+            None => work(),
         }
     }
 
@@ -194,6 +216,19 @@ fn wait_or_kill(child: &mut Child, mut should_kill: impl FnMut() -> bool) -> Exi
             None => poll_delay(),
         }
     }
+}
+
+async fn fetch_history(
+    credentials: &Credentials,
+    endpoint: &str,
+    request: v1::GetNodeRequest,
+) -> Result<v1::TrafficHistory, String> {
+    let connected = connect(credentials, endpoint, ExpectedPeer::AnyNode).await;
+    let channel = connected.map_err(|error| error.to_string())?.channel;
+    let response = hafleet_api::client(channel).get_node(request).await;
+    let detail = response.map_err(|status| status.to_string())?.into_inner();
+    let history = detail.traffic_history;
+    history.ok_or_else(|| "the agent keeps no history".to_owned())
 }
 
 async fn fetch_status(

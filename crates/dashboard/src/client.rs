@@ -29,8 +29,8 @@ const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
 /// with 50 nodes and 200 servers per node, the TTL grows by 7.5 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
-/// The time for which the nodes' traffic samples ([`Activities`]) are cached.
-const ACTIVITY_TTL: Duration = Duration::from_secs(5);
+/// The time for which a [`FleetHistory`] is cached.
+const HISTORY_TTL: Duration = Duration::from_secs(5);
 
 /// The number of events that a page fetches.
 const MAX_EVENTS: u32 = 300;
@@ -93,9 +93,10 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub struct Cache {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    activity: Mutex<CachedActivity>,
     /// The recently fetched timelines, keyed by period and backend.
     events: Mutex<BTreeMap<(Duration, String), CachedEvents>>,
+    /// The recently fetched histories, keyed by backend and length in seconds.
+    histories: Mutex<BTreeMap<(String, u32), CachedHistory>>,
     /// Derives error rates and response times from the counters of successive snapshots.
     performance: Mutex<PerformanceTracker>,
     /// The routing of the last spec that was loaded, with that spec's digest.
@@ -113,10 +114,10 @@ pub(crate) struct Routing {
     pub(crate) custom_field: Option<&'static str>,
 }
 
-#[derive(Debug, Default)]
-struct CachedActivity {
-    fetched_at: Option<Instant>,
-    by_node: Arc<Activities>,
+#[derive(Debug)]
+struct CachedHistory {
+    fetched_at: Instant,
+    history: Arc<FleetHistory>,
 }
 
 #[derive(Debug)]
@@ -132,8 +133,14 @@ pub(crate) struct FleetClient {
     cache: Arc<Cache>,
 }
 
-/// Each node's traffic samples of the last ten minutes, keyed by node ID.
-pub(crate) type Activities = BTreeMap<String, Vec<v1::Activity>>;
+/// The traffic that the load balancers have recorded. The keys are node IDs.
+#[derive(Debug, Default)]
+pub(crate) struct FleetHistory {
+    /// Each node's rates during the last ten minutes, for all backends together.
+    pub(crate) activity: BTreeMap<String, Vec<v1::Activity>>,
+    /// The requested history of each node. It is `None` if the node did not respond, or runs 0.5.0.
+    pub(crate) by_node: BTreeMap<String, Option<v1::TrafficHistory>>,
+}
 
 impl FleetClient {
     pub(crate) fn new(connector: Arc<dyn Connector>, cache: Arc<Cache>) -> Self {
@@ -184,36 +191,51 @@ impl FleetClient {
         self.cache.snapshot.lock().await.take();
     }
 
-    /// Returns the recent traffic of the live nodes in `snapshot`, omitting nodes that do not respond.
-    pub(crate) async fn activity(&self, snapshot: &Snapshot) -> Arc<Activities> {
-        let mut cached = self.cache.activity.lock().await;
-        if cached
-            .fetched_at
-            .is_some_and(|at| at.elapsed() < ACTIVITY_TTL)
-        {
-            return Arc::clone(&cached.by_node);
+    /// Returns the traffic of `backend` during the last `seconds`. An empty `backend` selects all traffic.
+    pub(crate) async fn history(
+        &self,
+        snapshot: &Snapshot,
+        backend: &str,
+        seconds: u32,
+    ) -> Arc<FleetHistory> {
+        let key = (backend.to_owned(), seconds);
+        let mut cache = self.cache.histories.lock().await;
+        cache.retain(|_, cached| cached.fetched_at.elapsed() < HISTORY_TTL);
+        if let Some(cached) = cache.get(&key) {
+            return Arc::clone(&cached.history);
         }
         let nodes = snapshot.status.nodes.iter();
-        let live = nodes.filter(|node| node.liveness() == Liveness::Live);
-        let requests = live.map(|node| async move {
-            let node_id = node.id.clone();
-            let get = |mut admin: AdminClient<Connection>| async move {
-                admin
-                    .get_node(v1::GetNodeRequest {
-                        node_id,
-                        ..Default::default()
-                    })
-                    .await
+        let load_balancers = nodes.filter(|node| !node.witness);
+        let requests = load_balancers.map(|node| async move {
+            let backend = backend.to_owned();
+            let request = v1::GetNodeRequest {
+                node_id: node.id.clone(),
+                traffic_history: Some(v1::TrafficHistoryQuery { backend, seconds }),
+                ..Default::default()
             };
-            let detail = self.call(get).await.ok()?;
-            Some((node.id.clone(), detail.activity))
+            let get =
+                |mut admin: AdminClient<Connection>| async move { admin.get_node(request).await };
+            match node.liveness() {
+                Liveness::Live => (node, self.call(get).await.unwrap_or_default()),
+                _ => (node, v1::NodeDetail::default()),
+            }
         });
-        let activities = join_all(requests).await.into_iter().flatten().collect();
-        *cached = CachedActivity {
-            fetched_at: Some(Instant::now()),
-            by_node: Arc::new(activities),
+        let mut history = FleetHistory::default();
+        for (node, detail) in join_all(requests).await {
+            history.activity.insert(node.id.clone(), detail.activity);
+            if !node.removed || detail.traffic_history.is_some() {
+                history
+                    .by_node
+                    .insert(node.id.clone(), detail.traffic_history);
+            }
+        }
+        let history = Arc::new(history);
+        let cached = CachedHistory {
+            fetched_at: Instant::now(),
+            history: Arc::clone(&history),
         };
-        Arc::clone(&cached.by_node)
+        cache.insert(key, cached);
+        history
     }
 
     /// Returns the fleet's events of the last `period`, oldest first. Unless `backend` is empty, omits the events that

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hafleet_controllers::virtual_ip::vrrp::supervisor::{VrrpError, supervise};
 use hafleet_haproxy::Proxy;
-use hafleet_state::Features;
+use hafleet_state::{Features, Reconcile as _};
 use rustix::process::{DumpableBehavior, Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -16,6 +16,7 @@ use super::start::{DATA_PLANE, start};
 use super::tasks::PanicWatcher;
 use super::{log, notify};
 use crate::config::Config;
+use crate::health::activity::store::ActivityStore;
 
 /// The time limit for a graceful shutdown. It is long enough for a reload in progress to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
@@ -104,6 +105,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         stop.cancel();
         // Let a reload in progress finish.
         tasks.wait_for(DATA_PLANE).await;
+        tasks.wait_for(ActivityStore::NAME).await;
     };
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown)
         .await

@@ -55,7 +55,9 @@ use crate::api::{AdminApi, elb, lb_agent};
 use crate::config::Config;
 use crate::events::log::{EventLog, LogWriter, WRITER_SCHEDULE};
 use crate::events::recorder::{self, Recorder};
-use crate::health::activity::{self, ActivityHistory, ActivityLoop};
+use crate::health::activity::recorder::ActivityLoop;
+use crate::health::activity::store::ActivityStore;
+use crate::health::activity::{self, ActivityHistory};
 use crate::health::backend_monitor::{self, BackendFailure, BackendMonitor};
 use crate::health::change_history::ChangeHistory;
 use crate::health::reach::port_prober::{self, PortProber};
@@ -400,14 +402,8 @@ fn spawn_haproxy_loops(
     let monitor = api.queries.monitor.clone();
     let traffic = TrafficTracker::open(api.fleet.clone(), monitor, &config.data_dir);
     let inspector = renderer.inspector.clone();
-    let activity = api.status.activity.clone();
-    let backend_monitor_loop = BackendMonitor::new(
-        inspector.clone(),
-        cluster.clone(),
-        activity.clone(),
-        traffic,
-        failures,
-    );
+    let backend_monitor_loop =
+        BackendMonitor::new(inspector.clone(), cluster.clone(), traffic, failures);
     tasks.spawn_loop(backend_monitor_loop, backend_monitor::SCHEDULE);
     let statistics = Arc::new(api.queries.clone());
     let reach_monitor = ReachMonitor::new(api.fleet.clone(), inspector.clone(), statistics);
@@ -422,13 +418,11 @@ fn spawn_haproxy_loops(
     tasks.spawn_loop(route_monitor_loop, route_monitor::SCHEDULE);
     let certificate_monitor = CertificateMonitor::new(renderer.clone(), api.served.clone());
     tasks.spawn_loop(certificate_monitor, served::SCHEDULE);
-    tasks.spawn_loop(
-        ActivityLoop {
-            inspector,
-            activity,
-        },
-        activity::SCHEDULE,
-    );
+    let activity = &api.status.activity;
+    let activity_loop = ActivityLoop::new(inspector, activity.clone());
+    tasks.spawn_loop(activity_loop, activity::recorder::SCHEDULE);
+    let activity_store = ActivityStore::new(activity.clone(), &config.data_dir);
+    tasks.spawn_loop(activity_store, activity::store::SCHEDULE);
     if let Some(statsd) = &config.statsd {
         let statsd_loop = StatsdLoop::new(statsd.clone(), api.local.clone());
         let schedule = statsd_loop.schedule();

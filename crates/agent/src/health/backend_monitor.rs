@@ -21,7 +21,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::aborts::AbortTracker;
-use super::activity::ActivityHistory;
 use super::masked::MaskedFailureTracker;
 use super::saturation::SaturationTracker;
 use super::traffic::TrafficTracker;
@@ -64,7 +63,6 @@ pub(crate) struct BackendMonitor {
     was_applying: bool,
     fast_poll_until: Instant,
     last_poll: Instant,
-    activity: ActivityHistory,
     traffic: TrafficTracker,
     aborts: AbortTracker,
     saturation: SaturationTracker,
@@ -125,7 +123,6 @@ impl BackendMonitor {
     pub(crate) fn new(
         inspector: Inspector,
         cluster: Cluster,
-        activity: ActivityHistory,
         traffic: TrafficTracker,
         failures: watch::Sender<Vec<BackendFailure>>,
     ) -> Self {
@@ -141,7 +138,6 @@ impl BackendMonitor {
             was_applying: false,
             fast_poll_until: Instant::now(),
             last_poll: Instant::now(),
-            activity,
             traffic,
             aborts: AbortTracker::default(),
             saturation: SaturationTracker::default(),
@@ -169,7 +165,6 @@ impl BackendMonitor {
     async fn poll(&mut self) -> Option<()> {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let statistics = self.fetch_stats(mask).await?;
-        self.activity.record_timings(&statistics);
         let (spec_revision, _, pid, _) = self.running;
         self.traffic
             .observe(&statistics, spec_revision, pid, &self.masked.reports());

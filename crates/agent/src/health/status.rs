@@ -96,6 +96,7 @@ pub(crate) async fn node(
         "" => BTreeMap::new(),
         backend => source.local.renderer.inspector.old_servers(backend).await,
     };
+    let history_query = request.get_ref().traffic_history.as_ref();
     Ok(Response::new(v1::NodeDetail {
         node,
         reloads: reloads.map(Into::into).collect(),
@@ -104,6 +105,8 @@ pub(crate) async fn node(
         overrides_revision: string_or_empty(observed.overrides),
         current_connections: counters.map(|counters| counters.serving_connections()),
         activity: source.activity.samples(),
+        traffic_history: history_query.map(|query| source.activity.query(query)),
+        recent_traffic: (request.get_ref().recent_traffic).then(|| source.activity.recent()),
         taken_out: source
             .local
             .renderer

@@ -84,6 +84,8 @@ metrics! {
          agent that knows no leader.";
     PROBLEM_SEEN: Gauge, "hafleet_problem_seen", ["id", "severity", "subject", "nodes"],
         "1 for each warning or critical problem that this agent sees. Exported by every agent.";
+    RESPONSE_SECONDS: Histogram, "hafleet_response_seconds", ["backend"],
+        "Time from the request headers to the response headers. Estimated from samples for busy backends.";
     ROLLOUT_NODES: Gauge, "hafleet_rollout_nodes", [],
         "Number of nodes that run a canary spec.";
     ROLLOUTS_TOTAL: Counter, "hafleet_rollouts_total", ["outcome"],

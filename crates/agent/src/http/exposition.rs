@@ -37,6 +37,7 @@ pub(crate) enum MetricType {
     /// A value that only increases until a restart. Its name ends in `_total`.
     Counter,
     Gauge,
+    Histogram,
     Unknown,
 }
 
@@ -140,6 +141,7 @@ impl Exposition {
         let kind = match kind {
             MetricType::Counter => "counter",
             MetricType::Gauge => "gauge",
+            MetricType::Histogram => "histogram",
             MetricType::Unknown if self.format == Format::OpenMetrics => "unknown",
             MetricType::Unknown => "untyped",
         };
@@ -196,6 +198,27 @@ impl Exposition {
         self.current_chunk.push_str(formatted_value);
         self.current_chunk.push('\n');
         self
+    }
+
+    /// Writes one histogram of the current family. `buckets` has each finite upper bound with its cumulative count.
+    pub(crate) fn histogram(
+        &mut self,
+        labels: &[(&str, &str)],
+        buckets: impl Iterator<Item = (f64, u64)>,
+        (count, sum): (u64, f64),
+    ) {
+        let (labels, family) = (self.labels(labels), self.sample_name.clone());
+        self.sample_name = format!("{family}_bucket");
+        // `Debug` gives the canonical form of OpenMetrics, such as `1.0`.
+        let buckets = buckets.map(|(bound, count)| (format!("{bound:?}"), count));
+        for (bound, count) in buckets.chain([("+Inf".to_owned(), count)]) {
+            self.sample_with(&labels, &[("le", &bound)], &count.to_string());
+        }
+        for (suffix, value) in [("count", count.to_string()), ("sum", sum.to_string())] {
+            self.sample_name = format!("{family}_{suffix}");
+            self.sample_with(&labels, &[], &value);
+        }
+        self.sample_name = family;
     }
 
     pub(crate) fn finish(mut self) -> Vec<String> {

@@ -13,6 +13,7 @@ use hafleet_state::reconcile;
 use super::HttpHandles;
 use super::catalog::{self, Metric};
 use super::exposition::Exposition;
+use crate::health::activity::response_times::BOUNDS;
 
 /// Writes all agent metrics that do not require a query to HAProxy.
 pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) {
@@ -64,6 +65,16 @@ pub(super) async fn write_client_metrics(handles: &HttpHandles, exposition: &mut
     exposition
         .metric(&catalog::CLIENT_ERRORS_TOTAL)
         .sample(&[], counters.errors);
+}
+
+pub(super) fn write_response_times(handles: &HttpHandles, exposition: &mut Exposition) {
+    let times = handles.status.activity.response_times.lock().clone();
+    exposition.metric(&catalog::RESPONSE_SECONDS);
+    for (backend, histogram) in &times.0 {
+        let buckets = BOUNDS.into_iter().zip(histogram.buckets);
+        let totals = (histogram.count, histogram.sum_seconds);
+        exposition.histogram(&[("backend", backend)], buckets, totals);
+    }
 }
 
 fn write_membership(

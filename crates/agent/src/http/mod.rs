@@ -38,6 +38,7 @@ use hafleet_gateways::lb_agent::read_token;
 use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpIncoming, HttpPeer};
 use hafleet_model::report::{ApplyState, DataPlaneHealth, ServingFault};
 use hafleet_model::{Digest, with_causes};
+use hafleet_query::RowKind;
 use hafleet_state::{Fleet, Substitutes};
 use http::{HeaderMap, StatusCode, Uri, header};
 use serde_json::json;
@@ -51,7 +52,7 @@ use crate::health::status::StatusSource;
 use crate::ports::Port;
 use dashboard::{Logins, Services};
 use exposition::{Exposition, Format};
-use selection::ScrapeFilter;
+use selection::{Scope, ScrapeFilter};
 
 /// The agent components that the HTTP handlers read.
 pub(crate) struct HttpHandles {
@@ -265,6 +266,10 @@ async fn metrics(State(state): State<Arc<HttpState>>, uri: Uri, headers: HeaderM
     fleet::write_metrics(handles, &mut exposition);
     fleet::write_client_metrics(handles, &mut exposition).await;
     haproxy::write_metrics(&handles.local.renderer.inspector, &filter, &mut exposition).await;
+    // This metric grows with the number of backends, so the filters for HAProxy's metrics also apply to it.
+    if filter.has_scope(Scope::Rows(RowKind::Backend)) {
+        fleet::write_response_times(handles, &mut exposition);
+    }
     let content_type = [(header::CONTENT_TYPE, format.content_type())];
     let chunks = exposition.finish().into_iter().map(Ok::<_, Infallible>);
     (content_type, Body::from_stream(stream::iter(chunks))).into_response()

@@ -1,6 +1,8 @@
-//! `WatchTraffic` code that agents and clients share: the request filter, and a summary of what a stream missed.
+//! Traffic code that agents and clients share: the request filter, latency histograms, and a summary of what a
+//! `WatchTraffic` stream missed.
 
 mod filter;
+pub mod latency;
 
 pub use filter::{Filter, host_name};
 

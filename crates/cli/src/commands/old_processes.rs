@@ -28,6 +28,7 @@ impl OldProcesses {
             let message = v1::GetNodeRequest {
                 node_id: node_id.clone(),
                 backend: backend.to_owned(),
+                ..Default::default()
             };
             let request = client.request_with_timeout(message, NODE_TIMEOUT);
             client.admin.clone().get_node(request).await

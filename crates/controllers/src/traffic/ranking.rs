@@ -6,11 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use hafleet_api::traffic::latency::{self, PERCENTILES};
 use hafleet_api::v1;
-
-/// The resolution of latency histograms: bucket `i` starts at 2^(i/8) microseconds.
-/// Every value in a bucket is within 5 % of the bucket's midpoint.
-const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
 /// Adds `request` to `counts`. A request that was sampled at a rate of one in N counts N times.
 pub(super) fn add_request(counts: &mut v1::TrafficCounts, request: &v1::CapturedRequest) {
@@ -24,9 +21,7 @@ pub(super) fn add_request(counts: &mut v1::TrafficCounts, request: &v1::Captured
     if request.is_grpc_error() {
         counts.grpc_errors += weight;
     }
-    let microseconds = (request.duration_ms * 1e3).max(1.0);
-    let bucket_index = (microseconds.log2() * BUCKETS_PER_DOUBLING) as u32;
-    add_latency(counts, bucket_index, weight);
+    latency::record(&mut counts.latency, request.duration_ms, weight);
 }
 
 /// Adds `other` to `sum`. The additions saturate, because a peer may send arbitrarily large counts.
@@ -36,31 +31,7 @@ pub(super) fn add_counts(sum: &mut v1::TrafficCounts, other: &v1::TrafficCounts)
     sum.responses_4xx = sum.responses_4xx.saturating_add(other.responses_4xx);
     sum.responses_5xx = sum.responses_5xx.saturating_add(other.responses_5xx);
     sum.grpc_errors = sum.grpc_errors.saturating_add(other.grpc_errors);
-    for bucket in &other.latency {
-        add_latency(sum, bucket.index, bucket.requests);
-    }
-}
-
-fn add_latency(counts: &mut v1::TrafficCounts, index: u32, requests: u64) {
-    let buckets = &mut counts.latency;
-    match buckets.binary_search_by_key(&index, |bucket| bucket.index) {
-        Ok(at) => buckets[at].requests = buckets[at].requests.saturating_add(requests),
-        Err(at) => buckets.insert(at, v1::LatencyBucket { index, requests }),
-    }
-}
-
-/// Returns a latency percentile, such as p95 for a `fraction` of 0.95. Returns zero if there are no requests.
-fn percentile_ms(counts: &v1::TrafficCounts, fraction: f64) -> f64 {
-    let mut remaining = counts.requests as f64 * fraction;
-    let bucket = counts.latency.iter().find(|bucket| {
-        remaining -= bucket.requests as f64;
-        remaining <= 0.0
-    });
-    bucket.map_or(0.0, |bucket| {
-        // Use the bucket's midpoint.
-        let log2_microseconds = (f64::from(bucket.index) + 0.5) / BUCKETS_PER_DOUBLING;
-        log2_microseconds.exp2().round() / 1e3
-    })
+    latency::merge(&mut sum.latency, &other.latency);
 }
 
 /// Ranks the keys of all `summaries`, and returns the first `max_rows`.
@@ -112,6 +83,8 @@ fn merge_row(
         // Compute each node's rate separately, because some nodes may have started counting later than others.
         requests_per_second += counts.requests as f64 / summary.seconds.max(1.0);
     }
+    let [p50_ms, p95_ms, p99_ms] = PERCENTILES
+        .map(|fraction| latency::percentile_ms(&sum.latency, fraction).unwrap_or_default());
     v1::TrafficRow {
         requests: sum.requests,
         max_uncounted: sum.max_uncounted,
@@ -119,9 +92,9 @@ fn merge_row(
         share_4xx: ratio(sum.responses_4xx, sum.requests),
         share_5xx: ratio(sum.responses_5xx, sum.requests),
         share_grpc_errors: ratio(sum.grpc_errors, sum.requests),
-        p50_ms: percentile_ms(&sum, 0.5),
-        p95_ms: percentile_ms(&sum, 0.95),
-        p99_ms: percentile_ms(&sum, 0.99),
+        p50_ms,
+        p95_ms,
+        p99_ms,
         ..v1::TrafficRow::default()
     }
 }

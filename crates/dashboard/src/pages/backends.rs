@@ -15,6 +15,7 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 
 use super::backend_list::{self, BackendSummaries};
+use super::charts::Charts;
 use super::matrix::{Cell, CellState, Matrix, Row, RowHealth};
 use super::{performance, traffic};
 use crate::client::{RequestError, Snapshot};
@@ -74,6 +75,7 @@ pub(crate) async fn page(
         ));
     }
 
+    let charts = Charts::load(context, &name).await;
     // `Some("")` is a search that matches all backends. `None` means that the user has not searched.
     let find = context.query.all("find").next();
     let body = html! {
@@ -92,6 +94,7 @@ pub(crate) async fn page(
             }
             @if context.has_role(Role::Operator) { (change_form(&matrix)) }
         }
+        (fragments.live("curves", charts.render()))
     };
     Ok((name, body))
 }

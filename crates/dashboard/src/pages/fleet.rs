@@ -12,9 +12,10 @@ use hafleet_api::v1::{self, node_status::Liveness, problem::Level};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
+use super::charts::{self, Charts};
 use super::rollout::RolloutPanel;
-use super::{charts, drain_confirmation, events};
-use crate::client::{Activities, RequestError, Snapshot};
+use super::{drain_confirmation, events};
+use crate::client::{FleetHistory, RequestError, Snapshot};
 use crate::fields::url_encode;
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext, dialogs, with_commands};
@@ -29,7 +30,8 @@ pub(crate) async fn page(
     let recent = events::recent(context).await;
     let rollout = RolloutPanel::load(context).await;
     let snapshot = context.snapshot;
-    let activity = context.session.fleet.activity(snapshot).await;
+    let all_backends = "";
+    let charts = Charts::load(context, all_backends).await;
     let may_drain = context.has_role(Role::Operator);
     let mut drain_dialogs = Vec::new();
     if may_drain {
@@ -48,7 +50,7 @@ pub(crate) async fn page(
             }
         }
         (fragments.live("addresses", floating_ips(&snapshot.status.addresses)))
-        (fragments.live("curves", charts::render(activity.values(), jiff::Timestamp::now().as_second())))
+        (fragments.live("curves", charts.render()))
         section.panel aria-labelledby="nodes-title" {
             header { h2 #nodes-title { "Nodes" } }
             section.scroll tabindex="0" aria-label="Table of nodes" {
@@ -60,7 +62,7 @@ pub(crate) async fn page(
                         th scope="col" class="num" { "Errors" }
                         th scope="col" { span.skip { "Actions" } }
                     } }
-                    (fragments.live("nodes", node_rows(snapshot, &activity, may_drain)))
+                    (fragments.live("nodes", node_rows(snapshot, &charts.history, may_drain)))
                 }
             }
         }
@@ -225,9 +227,9 @@ fn floating_ips(statuses: &[v1::AddressStatus]) -> Markup {
     }
 }
 
-fn node_rows(snapshot: &Snapshot, activity: &Activities, may_drain: bool) -> Markup {
+fn node_rows(snapshot: &Snapshot, history: &FleetHistory, may_drain: bool) -> Markup {
     let now = jiff::Timestamp::now().as_second();
-    let latest_sample = |id: &str| charts::latest(activity.get(id)?, now);
+    let latest_sample = |id: &str| charts::latest(history.activity.get(id)?, now);
     let stats: BTreeMap<_, _> = snapshot
         .overview
         .nodes

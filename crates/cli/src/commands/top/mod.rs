@@ -4,6 +4,7 @@
 //! runs the event loop and performs all I/O.
 
 pub(crate) mod args;
+mod latency;
 mod model;
 mod screen;
 mod snapshot;
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use self::args::TopArgs;
+use self::latency::LatencyCache;
 use self::model::{Action, Effect, Model};
 use self::snapshot::Snapshot;
 use self::table::Subject;
@@ -80,6 +82,7 @@ struct Poller<'a> {
     querier: Option<Querier>,
     /// Derives error rates and response times from the counters of successive snapshots.
     tracker: PerformanceTracker,
+    latency: LatencyCache,
 }
 
 impl<'a> Poller<'a> {
@@ -89,6 +92,7 @@ impl<'a> Poller<'a> {
             query: Overview::query_across_reloads().map_err(Failure::invalid)?,
             querier: None,
             tracker: PerformanceTracker::default(),
+            latency: LatencyCache::default(),
         })
     }
 
@@ -115,10 +119,18 @@ impl<'a> Poller<'a> {
         let started = std::time::Instant::now();
         let evaluation = querier.evaluate(&self.query).await;
         let evaluation = evaluation.map_err(|failure| failure.to_string())?;
-        self.querier = Some(querier);
+        let querier = self.querier.insert(querier);
         let mut overview = Overview::from_evaluation(evaluation)?;
         self.tracker.measure(&mut overview, started);
-        Ok(overview.into())
+        let mut snapshot = Snapshot::from(overview);
+        if let Querier::Fleet { client, .. } = querier {
+            let node_ids = snapshot.nodes.iter().map(|node| node.id.clone());
+            self.latency.refresh(client, node_ids.collect()).await;
+        }
+        for backend in &mut snapshot.backends {
+            backend.latency = self.latency.percentiles(&backend.name);
+        }
+        Ok(snapshot)
     }
 }
 

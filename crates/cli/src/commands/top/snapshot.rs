@@ -6,6 +6,8 @@ use hafleet_query::overview::{Overview, ServerView, Traffic};
 use hafleet_query::{Missing, Performance};
 use serde::Serialize;
 
+use super::latency::Percentiles;
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Snapshot {
     pub(super) nodes: Vec<Node>,
@@ -43,6 +45,8 @@ pub(super) struct Backend {
     pub(super) traffic: Traffic,
     #[serde(flatten)]
     pub(super) performance: Performance,
+    #[serde(flatten)]
+    pub(super) latency: Percentiles,
 }
 
 /// A server, aggregated over all nodes.

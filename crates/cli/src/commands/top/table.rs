@@ -57,16 +57,19 @@ const NODE_COLUMNS: [Column; 8] = [
     column("haproxy", 10, 6),
 ];
 
-const BACKEND_COLUMNS: [Column; 9] = [
+const BACKEND_COLUMNS: [Column; 12] = [
     column("backend", 16, 0),
     column("state", 14, 2),
     column("up", 9, 1),
-    column("sessions", 9, 6),
-    column("queue", 7, 8),
+    column("sessions", 9, 7),
+    column("queue", 7, 11),
     column("rate/s", 8, 3),
-    column("err/s", 8, 7),
+    column("err/s", 8, 10),
     column("err%", 6, 4),
     column("time", 8, 5),
+    column("p50", 7, 9),
+    column("p95", 7, 6),
+    column("p99", 7, 8),
 ];
 
 const SERVER_COLUMNS: [Column; 9] = [
@@ -271,6 +274,9 @@ fn backend_row(backend: &Backend) -> Row {
         rate_cell(backend.performance.errors_per_second),
         metric_cell(backend.performance.error_percent, format_percent),
         metric_cell(backend.performance.response_ms, format_millis),
+        metric_cell(backend.latency.p50_ms, format_millis),
+        metric_cell(backend.latency.p95_ms, format_millis),
+        metric_cell(backend.latency.p99_ms, format_millis),
     ];
     let tone = match state_tone(&backend.states) {
         Tone::Good if backend.up < backend.total => Tone::Warning,
