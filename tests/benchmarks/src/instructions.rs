@@ -53,6 +53,31 @@ pub(crate) fn instructions_for_hosts(
     program: &Path,
     host: fn(u32) -> String,
 ) -> f64 {
+    profile(fleet, (program, &[]), &profiled_config(fleet), || {
+        let mut stream = connect(PROFILED_PORT);
+        (0..PROFILED_REQUESTS).for_each(|number| exchange_with_host(&mut stream, &host(number), 1));
+    })
+}
+
+/// Like [`instructions_per_request`], for an edited [`profiled_config`]. `prepare` runs once HAProxy listens, and its
+/// result is dropped after the last request. A copy of a buffer does not count once per byte.
+pub(crate) fn instructions_for_config<T>(
+    fleet: &Fleet,
+    config: &str,
+    prepare: impl FnOnce() -> T + Send,
+) -> f64 {
+    let tunables = (
+        "GLIBC_TUNABLES",
+        "glibc.cpu.x86_rep_movsb_threshold=1000000000",
+    );
+    profile(fleet, (Path::new("haproxy"), &[tunables]), config, || {
+        let (mut stream, _prepared) = (connect(PROFILED_PORT), prepare());
+        (0..PROFILED_REQUESTS).for_each(|_| exchange(&mut stream, 1));
+    })
+}
+
+/// Returns a copy of node 1's configuration that can run beside the original.
+pub(crate) fn profiled_config(fleet: &Fleet) -> String {
     let path = fleet
         .node(1)
         .settings()
@@ -62,8 +87,15 @@ pub(crate) fn instructions_for_hosts(
     // The profiled HAProxy runs beside the node's own HAProxy, so it must not use the same runtime socket or port.
     let lines = config.lines().filter(|line| !line.contains("stats socket"));
     let config: String = lines.flat_map(|line| [line, "\n"]).collect();
-    let config = config.replace(&format!(":{PROXY_PORT}"), &format!(":{PROFILED_PORT}"));
+    config.replace(&format!(":{PROXY_PORT}"), &format!(":{PROFILED_PORT}"))
+}
 
+fn profile(
+    fleet: &Fleet,
+    (program, environment): (&Path, &[(&str, &str)]),
+    config: &str,
+    send_requests: impl FnOnce() + Send,
+) -> f64 {
     let profile = fleet.scratch().new_path("callgrind");
     let mut command = Command::new("valgrind");
     command
@@ -72,14 +104,12 @@ pub(crate) fn instructions_for_hosts(
             "--toggle-collect=process_runnable_tasks",
         ])
         .arg(format!("--callgrind-out-file={}", profile.display()))
+        .envs(environment.iter().copied())
         .arg(program)
         .args(["-db", "-f"])
-        .arg(fleet.scratch().file("profiled.cfg", &config));
+        .arg(fleet.scratch().file("profiled.cfg", config));
     let mut haproxy = spawn(fleet, &mut command);
-    fleet.node(1).namespace().run(|| {
-        let mut stream = connect(PROFILED_PORT);
-        (0..PROFILED_REQUESTS).for_each(|number| exchange_with_host(&mut stream, &host(number), 1));
-    });
+    fleet.node(1).namespace().run(send_requests);
 
     // SIGUSR1 stops HAProxy gracefully. callgrind writes the profile when the process exits.
     kill_process(Pid::from_child(&haproxy.0), Signal::USR1).expect("HAProxy is running");

@@ -119,7 +119,7 @@ enum Group {
     Kubernetes,
     /// Live traffic: the cost of capture, the latency of `tail`, the accuracy of `top`
     Traffic,
-    /// The history that nodes keep: the latency of `hafleet events`
+    /// The history that nodes keep: the cost and accuracy of latency sampling, the size of a day, `hafleet events`
     History,
     /// Failed requests under faults of servers, requests and load, beside nginx, Caddy, Traefik and Envoy
     Faults,

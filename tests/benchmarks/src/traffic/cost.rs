@@ -17,7 +17,7 @@ use crate::instructions::{
 };
 use crate::measurement::{Measurement, progress};
 
-const SPEC: &str = "version: 1
+pub(crate) const SPEC: &str = "version: 1
 global: {threads: 1, maxconn: 200, user: root}
 frontends: [{name: web, binds: [{address: 127.0.0.1, port: 8080}], default_backend: app}]
 backends: [{name: app, servers: [{name: one, address: 127.0.0.1, port: 9000}]}]

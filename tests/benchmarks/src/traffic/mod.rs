@@ -1,6 +1,6 @@
 //! Live traffic: the cost of capture for HAProxy, and the latency and accuracy of `tail` and `top`.
 
-mod cost;
+pub(crate) mod cost;
 mod watch;
 
 use crate::measurement::Measurement;
