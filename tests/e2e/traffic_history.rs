@@ -89,6 +89,7 @@ fn percentiles_of_all_nodes_reach_top_prometheus_and_the_dashboard() {
         number_after(&page, "p99</small> <b>") >= Some(55.0),
         "{page}"
     );
+    assert!(page.contains("<g class=\"event"), "{page}");
     wait_for("the histogram is exported", FLEET_TIMEOUT, || {
         let metrics = fetch_page(&fleet, &viewer, "metrics?metrics=hafleet_response_seconds");
         let has_line = |suffix: &str, end: &str| {

@@ -1,12 +1,14 @@
 //! Charts of the requests, errors and latency of the fleet or of one backend. The query parameter `range` selects how
 //! far back they reach.
 //!
-//! [`series`] sums the nodes' histories, and [`plot`] draws them.
+//! [`series`] sums the nodes' histories, [`markers`] groups the events, and [`plot`] draws both.
 
+mod markers;
 mod plot;
 mod series;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hafleet_api::traffic::latency::{self, PERCENTILES};
 use hafleet_api::v1;
@@ -55,6 +57,7 @@ const RANGES: [Range; 4] = [
 
 pub(super) struct Charts {
     pub(super) history: Arc<FleetHistory>,
+    timeline: Arc<v1::ListEventsResponse>,
     /// Empty for the whole fleet.
     backend: String,
     range: Range,
@@ -75,10 +78,14 @@ impl Charts {
             .find(|range| range.name == context.query.text("range"));
         let range = selected.unwrap_or(RANGES[0]);
         let fleet = &context.session.fleet;
+        // The Fleet page lists the events of a day, so this query is usually cached.
+        let (history, timeline) = tokio::join!(
+            fleet.history(context.snapshot, backend, range.seconds),
+            fleet.events(Duration::from_hours(24), backend),
+        );
         Self {
-            history: fleet
-                .history(context.snapshot, backend, range.seconds)
-                .await,
+            history,
+            timeline: timeline.unwrap_or_default(),
             backend: backend.to_owned(),
             range,
             now: jiff::Timestamp::now().as_second(),
@@ -90,6 +97,7 @@ impl Charts {
         let series = Series::new(&self.history, is_fleet, self.range.seconds, self.now);
         let plot = Plot {
             series: &series,
+            markers: markers::markers(&self.timeline.events, &series.window),
             tick_secs: self.range.tick_secs,
         };
         let rate_chart = |name: &str,
@@ -130,7 +138,7 @@ impl Charts {
                         a href={ (page) "range=" (range.name) } aria-current=[(range == self.range).then_some("true")] { (range.label) }
                     }
                     span.quiet {
-                        "Times are in UTC. Shaded periods lack data from some or all nodes."
+                        "Times are in UTC. Dots mark events. Shaded periods lack data from some or all nodes."
                         @if !series.missing_nodes.is_empty() {
                             " " b { "Not included: " (formatting::names(series.missing_nodes.iter().map(String::as_str))) }
                         }
@@ -196,6 +204,7 @@ mod tests {
     fn render(history: FleetHistory, backend: &str) -> String {
         let charts = Charts {
             history: Arc::new(history),
+            timeline: Arc::default(),
             backend: backend.to_owned(),
             range: RANGES[0],
             now: 1_200,

@@ -2,8 +2,10 @@
 
 use std::fmt::Write as _;
 
+use hafleet_api::v1::problem::Level;
 use maud::{Markup, html};
 
+use super::markers::Marker;
 use super::series::{Period, Point, Series};
 use crate::formatting;
 
@@ -12,6 +14,7 @@ pub(super) type Line<'a> = (&'static str, &'a dyn Fn(&Point) -> Option<f64>);
 
 pub(super) struct Plot<'a> {
     pub(super) series: &'a Series,
+    pub(super) markers: Vec<Marker>,
     /// The distance between the labels of the time axis.
     pub(super) tick_secs: i64,
 }
@@ -34,6 +37,14 @@ impl Plot<'_> {
                 }
                 line.grid x2="100%" y1="87" y2="87" {}
                 (self.time_axis())
+                @for marker in &self.markers {
+                    @let x = self.position(marker.at);
+                    g.event.is-bad[marker.level == Level::Critical].is-warn[marker.level == Level::Warning] {
+                        title { (marker.description) }
+                        line x1=(x) x2=(x) y1="13" y2="87" {}
+                        circle cx=(x) cy="87" r="3.5" {}
+                    }
+                }
             }
         }
     }
