@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use hafleet_haproxy::render::is_latency_line;
 use hafleet_tests::{Fleet, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -60,20 +61,22 @@ pub(crate) fn instructions_for_hosts(
 }
 
 /// Like [`instructions_per_request`], for an edited [`profiled_config`]. `prepare` runs once HAProxy listens, and its
-/// result is dropped after the last request. A copy of a buffer does not count once per byte.
+/// result is dropped after the last request.
 pub(crate) fn instructions_for_config<T>(
     fleet: &Fleet,
     config: &str,
+    environment: &[(&str, &str)],
     prepare: impl FnOnce() -> T + Send,
 ) -> f64 {
-    let tunables = (
-        "GLIBC_TUNABLES",
-        "glibc.cpu.x86_rep_movsb_threshold=1000000000",
-    );
-    profile(fleet, (Path::new("haproxy"), &[tunables]), config, || {
+    profile(fleet, (Path::new("haproxy"), environment), config, || {
         let (mut stream, _prepared) = (connect(PROFILED_PORT), prepare());
         (0..PROFILED_REQUESTS).for_each(|_| exchange(&mut stream, 1));
     })
+}
+
+pub(crate) fn without_latency_rule(config: &str) -> String {
+    let lines = config.lines().filter(|line| !is_latency_line(line));
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Returns a copy of node 1's configuration that can run beside the original.

@@ -2,7 +2,8 @@
 //! reads.
 //!
 //! Like the [capture rules](super::capture), it neither depends on the user's logging nor changes it. It uses the
-//! start time that [`super::failure_capture`] saves. The agent fills [`LATENCY_MAP`] at runtime, so the map's file stays empty:
+//! start time that [`super::failure_capture`] saves. The agent fills [`LATENCY_MAP`] at runtime, so the map's file
+//! stays empty:
 //!
 //! | Key | Value |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Measures the instructions that latency sampling adds to each request in HAProxy, including the reading of its ring.
+//! Measures the instructions that the history adds to each request in HAProxy, including the reading of the latency ring.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
@@ -6,35 +6,57 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
 
-use hafleet_haproxy::render::{LATENCY_LEASE_KEY, LATENCY_MAP, LATENCY_RING, is_latency_line};
+use hafleet_haproxy::render::{LATENCY_LEASE_KEY, LATENCY_MAP, LATENCY_RING};
 use hafleet_tests::Fleet;
 
-use crate::instructions::{instructions_for_config, profiled_config, start_server};
+use crate::instructions::{
+    instructions_for_config, profiled_config, start_server, without_latency_rule,
+};
 use crate::measurement::Measurement;
-use crate::traffic::cost::SPEC;
+use crate::traffic::cost::{SPEC, spec_with_only_live_rules};
 
 /// The agent samples one request in this many for a backend with 5,000 requests per second.
 const BUSY_ONE_IN: u32 = 128;
+/// Without this, callgrind counts the copy of a buffer once per byte.
+const COUNT_COPIES_ONCE: (&str, &str) = (
+    "GLIBC_TUNABLES",
+    "glibc.cpu.x86_rep_movsb_threshold=1000000000",
+);
 
 pub(super) fn measure() -> Vec<Measurement> {
     let fleet = Fleet::builder().nodes(1).start();
     let _server = start_server(&fleet);
+    fleet.apply_and_wait(1, &spec_with_only_live_rules());
+    let without_history = instructions(&fleet, &profiled_config(&fleet), 1);
     fleet.apply_and_wait(1, SPEC);
     let config = profiled_config(&fleet);
-    let other_lines = config.lines().filter(|line| !is_latency_line(line));
-    let baseline = instructions(&fleet, &Vec::from_iter(other_lines).join("\n"), 1);
-    let added = |one_in: u32| {
-        let total = instructions(&fleet, &config, one_in);
-        let note = format!("{total:.0} against {baseline:.0}");
-        ((total / baseline - 1.0) * 100.0, note)
+    let without_latency = instructions(&fleet, &without_latency_rule(&config), 1);
+    let [sampled, unsampled] = [BUSY_ONE_IN, 1].map(|one_in| instructions(&fleet, &config, one_in));
+    let added = |name: &str, with: f64, without: f64, limit: Option<f64>| {
+        let (name, percent) = (
+            format!("added instructions per request: {name}"),
+            (with / without - 1.0) * 100.0,
+        );
+        let result = match limit {
+            Some(limit) => Measurement::must_be_below(&name, percent, "%", limit),
+            None => Measurement::without_limit(&name, percent, "%"),
+        };
+        result.with_note(format!("{with:.0} against {without:.0}"))
     };
-    let ((sampled, sampled_note), (unsampled, unsampled_note)) = (added(BUSY_ONE_IN), added(1));
-    let name = "instructions per request added by latency sampling";
     vec![
-        Measurement::must_be_below(&format!("{name}, at 5,000 requests/s"), sampled, "%", 5.0)
-            .with_note(sampled_note),
-        Measurement::without_limit(&format!("{name}, of every request"), unsampled, "%")
-            .with_note(unsampled_note),
+        added(
+            "latency and failures, at 5,000 requests/s",
+            sampled,
+            without_history,
+            Some(5.0),
+        ),
+        added("only the latency rule", sampled, without_latency, None),
+        added(
+            "latency and failures, unsampled",
+            unsampled,
+            without_history,
+            None,
+        ),
     ]
 }
 
@@ -51,7 +73,9 @@ fn instructions(fleet: &Fleet, config: &str, one_in: u32) -> f64 {
         "{config}\nglobal\n stats socket {} level admin\n",
         socket.display()
     );
-    instructions_for_config(fleet, &config, || RingReader::attach(&socket))
+    instructions_for_config(fleet, &config, &[COUNT_COPIES_ONCE], || {
+        RingReader::attach(&socket)
+    })
 }
 
 /// Discards the ring's lines until it is dropped.

@@ -12,8 +12,8 @@ use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_until};
 
 use crate::instructions::{
-    ChildGuard, PROXY_PORT, TIMEOUT, connect, exchange, instructions_per_request, spawn,
-    start_server,
+    ChildGuard, PROXY_PORT, TIMEOUT, connect, exchange, instructions_for_config,
+    instructions_per_request, profiled_config, spawn, start_server, without_latency_rule,
 };
 use crate::measurement::{Measurement, progress};
 
@@ -34,13 +34,12 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let haproxy = Path::new("haproxy");
     fleet.apply_and_wait(1, &format!("{SPEC}traffic_capture: false\n"));
     let without_rules = instructions_per_request(&fleet, haproxy);
-    // A frontend that has its own rules for live traffic gets no other capture rules.
-    let raw = serde_json::json!([CaptureLevel::Basic.rules_text(false)]);
-    let fields = format!("raw: {raw}, default_backend");
-    fleet.apply_and_wait(1, &SPEC.replace("default_backend", &fields));
+    fleet.apply_and_wait(1, &spec_with_only_live_rules());
     let with_live_rules = instructions_per_request(&fleet, haproxy);
     fleet.apply_and_wait(1, SPEC);
-    let with_all_rules = instructions_per_request(&fleet, haproxy);
+    // The `history` group measures the latency rule.
+    let config = without_latency_rule(&profiled_config(&fleet));
+    let with_failure_rules = instructions_for_config(&fleet, &config, &[], || ());
     let added_by = |rules: &str, with: f64, without: f64| {
         let name = format!("instructions per request added by {rules}");
         Measurement::must_be_below(&name, (with / without - 1.0) * 100.0, "%", 5.0)
@@ -49,12 +48,18 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     vec![
         added_by("the idle capture rules", with_live_rules, without_rules),
         added_by(
-            "the rules that always record",
-            with_all_rules,
+            "the rules for failed requests",
+            with_failure_rules,
             with_live_rules,
         ),
         throughput_with_tail(&fleet, scale(9)),
     ]
+}
+
+/// A frontend that has its own rules for live traffic gets no other capture rules.
+pub(crate) fn spec_with_only_live_rules() -> String {
+    let raw = serde_json::json!([CaptureLevel::Basic.rules_text(false)]);
+    SPEC.replace("default_backend", &format!("raw: {raw}, default_backend"))
 }
 
 /// Returns the throughput with `hafleet tail` running, as a percentage of the throughput without it. Each round
