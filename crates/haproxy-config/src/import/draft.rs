@@ -15,7 +15,7 @@ use super::proxies::{self, ConvertedProxy, InheritedSettings};
 use super::tls::TlsContext;
 use super::words::{are_literal, has_variable_keyword, is_listed, mentions};
 use super::{ImportNote, SectionName};
-use crate::render::is_capture_ring;
+use crate::render::{is_capture_ring, is_latency_line};
 use crate::text::{Inheritance, Section, keyword, plain_words};
 
 /// The keywords that only a named `defaults` section can have. The spec's `defaults` section has no name.
@@ -45,7 +45,7 @@ pub(super) fn check_convertible(sections: &[Section<'_>]) -> Result<(), &'static
         if section
             .lines
             .iter()
-            .any(|(_, line)| mentions(line, "fe_id be_id"))
+            .any(|(_, line)| mentions(line, "fe_id be_id") && !is_latency_line(line))
         {
             return Err(
                 "`fe_id` and `be_id` depend on the order of sections: use `fe_name` or `be_name`",
