@@ -1,5 +1,6 @@
 //! Latency sampling and per-backend counts with a real HAProxy: sampling rates, losses, the lease and reloads.
 
+use std::io::{self, BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -16,7 +17,6 @@ use crate::harness::{Home, apply, render_spec, sandboxed, wait_for_old_processes
 use crate::web::{spawn_app, spawn_slow_app};
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: a";
-const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
 
 fn socket_path(home: &Home) -> PathBuf {
     Prelude::value(&home.config(), "stats socket").unwrap()
@@ -35,6 +35,20 @@ async fn wait_for_map(home: &Home, rates: &[(&str, &str)]) {
         lease.len() == 1 && others == rates
     })
     .await;
+}
+
+/// Sends `count` requests over one connection, and returns the number of 204 responses.
+fn send_blocking(count: usize) -> io::Result<usize> {
+    let stream = std::net::TcpStream::connect("127.0.0.1:8080")?;
+    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let (mut lines, mut successes) = (BufReader::new(&stream).lines(), 0);
+    for _ in 0..count {
+        io::Write::write_all(&mut &stream, format!("{GET}\r\n\r\n").as_bytes())?;
+        while let Some(line) = lines.next().transpose()?.filter(|line| !line.is_empty()) {
+            successes += usize::from(line.starts_with("HTTP/1.1 204"));
+        }
+    }
+    Ok(successes)
 }
 
 async fn next_samples(latency: &mut LatencySubscription, count: usize) -> Vec<LatencySample> {
@@ -150,14 +164,10 @@ fn stalled_reader_fails_no_request_and_learns_of_its_losses() {
             tokio::spawn(async move { (barrier.wait(), barrier.wait()) });
         }
         barrier.wait();
-        let mut stream = std::net::TcpStream::connect("127.0.0.1:8080").unwrap();
-        for _ in 0..8_000 {
-            let mut response = [0; RESPONSE.len()];
-            std::io::Write::write_all(&mut stream, format!("{GET}\r\n\r\n").as_bytes()).unwrap();
-            std::io::Read::read_exact(&mut stream, &mut response).unwrap();
-            assert_eq!(response, RESPONSE);
-        }
+        // A panic while the workers are blocked would hang the test, so check the result afterwards.
+        let successes = send_blocking(8_000);
         barrier.wait();
+        assert_eq!(successes.unwrap(), 8_000);
         // No further request follows, so the ring itself does not report the overflow.
         assert!(latency.batches.recv().await.unwrap().has_losses);
     });
