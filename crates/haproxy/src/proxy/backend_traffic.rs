@@ -16,10 +16,13 @@ pub struct BackendTraffic {
     pub total_response_ms: u64,
 }
 
+/// The request and error counters of each backend.
+type Counters = BTreeMap<String, (u64, u64)>;
+
 #[derive(Debug, Default)]
 pub(super) struct BackendTally {
-    /// The most recent request and error counters of each process's backends. `None` before the first query.
-    last: Option<BTreeMap<ProcessId, BTreeMap<String, (u64, u64)>>>,
+    /// The most recent counters of each process. `None` before the first query.
+    last: Option<BTreeMap<ProcessId, Counters>>,
     /// The traffic since the last call of [`Self::take`].
     pending: BTreeMap<String, BackendTraffic>,
 }

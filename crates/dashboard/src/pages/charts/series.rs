@@ -67,7 +67,7 @@ impl Series {
             match (recorded, samples) {
                 (Some(recorded), _) => nodes.push(NodeRecords::new(recorded)),
                 (None, Some(samples)) if !samples.is_empty() => {
-                    nodes.push(NodeRecords::new(&from_samples(samples)))
+                    nodes.push(NodeRecords::new(&from_samples(samples)));
                 }
                 (None, _) => missing_nodes.push(id.clone()),
             }
