@@ -191,6 +191,27 @@ fn events_are_logged_and_followed_on_a_full_disk() {
 
 #[test]
 #[ignore = "needs root"]
+fn reboot_differs_from_a_restart_of_the_agent() {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let wait_starts = |id: &str, count: usize| {
+        wait_for(id, FLEET_TIMEOUT, || {
+            let events = timeline(&fleet, &[]).events;
+            let found = events.iter().filter(|event| event.id == id).count();
+            (found == count).then_some(()).ok_or(format!("{events:#?}"))
+        });
+    };
+    fleet.restart_agent(1);
+    wait_event(&fleet, "election", |event| event.subject != "n1/1");
+    wait_starts("haproxy-start", 1);
+
+    fleet.power_off(1);
+    fleet.node(1).start_agent();
+    wait_starts("haproxy-start", 2);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn healthy_fleet_is_quiet_and_a_hung_node_is_named() {
     let (fleet, _) = Fleet::start_serving();
     let spec_change = wait_event(&fleet, "spec-changed", |event| event.recorded_by.len() == 3);

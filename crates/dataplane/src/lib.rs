@@ -39,7 +39,7 @@ mod vip_checks;
 
 pub use address_lists::ListsCache;
 pub use certificate_files::write_certificates;
-pub use control_loop::{DataPlaneLoop, log_restart};
+pub use control_loop::DataPlaneLoop;
 pub use local_config::{LocalConfig, LocalConfigError, LocalConfigStore};
 pub use local_node::LocalNode;
 pub use network::{Networks, source_for};

@@ -32,7 +32,7 @@ impl LocalNode {
             fleet: renderer.fleet.clone(),
             renderer,
             local_config,
-            reloads: ReloadLog::open(data_dir.join("haproxy").join("reloads.json")),
+            reloads: ReloadLog::in_data_dir(data_dir),
             metrics: ApplyMetrics::default(),
             observation: watch::Sender::default(),
             running_spec_path: data_dir.join("running-spec.json"),

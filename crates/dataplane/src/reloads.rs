@@ -10,14 +10,18 @@ use std::time::Duration;
 
 use hafleet_api::convert::{duration, timestamp};
 use hafleet_api::v1;
+use hafleet_haproxy::RestoreOutcome;
 use hafleet_kit::file;
 use hafleet_model::Revision;
+use hafleet_state::now_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 const MAX_LOG_ENTRIES: usize = 100;
 const FORMAT_VERSION: u32 = 1;
+/// A placeholder for the ID of a reload, which [`ReloadLog::add`] replaces.
+pub(crate) const UNASSIGNED_RELOAD_ID: u64 = 0;
 /// The maximum jitter, as a fraction of the interval.
 const MAX_JITTER_FRACTION: f64 = 0.2;
 
@@ -73,6 +77,15 @@ pub struct ReloadLog {
 }
 
 impl ReloadLog {
+    /// The reasons for [`Self::add_restart`].
+    pub const NOT_RUNNING: &str = "HAProxy was not running";
+    pub const RESOURCES_AVAILABLE: &str =
+        "resources that were missing at startup are available again";
+
+    pub fn in_data_dir(data_dir: &Path) -> Self {
+        Self::open(data_dir.join("haproxy").join("reloads.json"))
+    }
+
     /// Opens the log at `file`. An unreadable log is discarded, because it is only informational.
     pub fn open(file: PathBuf) -> Self {
         let reloads = read(&file).unwrap_or_else(|error| {
@@ -122,6 +135,34 @@ impl ReloadLog {
         };
         if let Err(error) = write(&self.file, &contents) {
             tracing::warn!(%error, file = %self.file.display(), "cannot write the reload log");
+        }
+    }
+
+    /// Logs and records that HAProxy has just been started with its last configuration.
+    pub fn add_restart(&self, restart: &RestoreOutcome, reason: &str) {
+        tracing::info!(
+            revision = restart.revision.map(|revision| revision.to_string()),
+            pid = restart.pid,
+            took = ?restart.duration,
+            "restarted HAProxy with its last configuration"
+        );
+        for missing in &restart.omitted {
+            tracing::error!(
+                missing,
+                "HAProxy is running without this resource until it becomes available"
+            );
+        }
+        if let Some(revision) = restart.revision {
+            let took_ms = u64::try_from(restart.duration.as_millis()).unwrap_or(u64::MAX);
+            self.add(Reload {
+                id: UNASSIGNED_RELOAD_ID,
+                at_ms: now_ms().saturating_sub_unsigned(took_ms),
+                revision,
+                reason: reason.to_owned(),
+                handover: None,
+                took_ms,
+                outcome: Ok(restart.pid),
+            });
         }
     }
 

@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_dataplane::{log_restart, write_certificates};
+use hafleet_dataplane::{ReloadLog, write_certificates};
 use hafleet_haproxy::{Inspector, Proxy};
 use hafleet_model::{DocumentKind, with_causes};
 use tokio_util::sync::CancellationToken;
@@ -35,6 +35,7 @@ pub(crate) struct Standalone {
     /// `None` on a *witness*, which is a node that runs no HAProxy.
     pub(crate) proxy: Option<Proxy>,
     pub(crate) inspector: Inspector,
+    reloads: ReloadLog,
     /// The last logged HAProxy error, kept to avoid logging it repeatedly.
     last_error: Option<String>,
 }
@@ -48,12 +49,14 @@ impl Standalone {
     pub(crate) async fn start(config: &Config) -> Result<Self, AgentError> {
         notify::extend_start_timeout();
         create_directories(config)?;
+        let reloads = ReloadLog::in_data_dir(&config.data_dir);
         if config.witness {
             let inspector = Inspector::without_haproxy(haproxy_settings(config)).await?;
             notify::ready_after(READY_TIMEOUT);
             return Ok(Self {
                 proxy: None,
                 inspector,
+                reloads,
                 last_error: None,
             });
         }
@@ -65,6 +68,7 @@ impl Standalone {
         let mut standalone = Self {
             inspector: proxy.inspector(),
             proxy: Some(proxy),
+            reloads,
             last_error: None,
         };
         if config.haproxy.process().is_service() {
@@ -152,14 +156,17 @@ impl Standalone {
         let Some(proxy) = &mut self.proxy else {
             return;
         };
-        let restored = match proxy.restore_last().await {
-            Ok(None) => proxy.restore_omitted().await,
-            restored => restored,
+        let (restored, reason) = match proxy.restore_last().await {
+            Ok(None) => (
+                proxy.restore_omitted().await,
+                ReloadLog::RESOURCES_AVAILABLE,
+            ),
+            restored => (restored, ReloadLog::NOT_RUNNING),
         };
         match restored {
             Ok(Some(restart)) => {
                 self.last_error = None;
-                log_restart(&restart);
+                self.reloads.add_restart(&restart, reason);
             }
             Ok(None) => {}
             Err(error) => {

@@ -30,6 +30,7 @@ use super::reporter::{log_applied, was_reload};
 use super::wait::{PlannedChange, Step, unknown_sources};
 use crate::canary::SpecSubstitute;
 use crate::composer::ComposeError;
+use crate::reloads::ReloadLog;
 use crate::report::shorten;
 use crate::server_load::count_load_balancers;
 
@@ -60,7 +61,7 @@ impl DataPlaneLoop {
         }
         if let Outcome::Failed(_) = outcome {
             // A restart omits resources that are missing, such as a file. Only a successful apply would add them again.
-            let reason = "resources that were missing at startup are available again";
+            let reason = ReloadLog::RESOURCES_AVAILABLE;
             let completion = self.proxy.restore_omitted();
             self.reporter.record_restart(completion, reason).await;
             if !self.apply_running_certificates().await {
@@ -71,7 +72,7 @@ impl DataPlaneLoop {
     }
 
     pub(super) async fn restart_if_stopped(&mut self) {
-        let (restart, reason) = (self.proxy.restore_last(), "HAProxy was not running");
+        let (restart, reason) = (self.proxy.restore_last(), ReloadLog::NOT_RUNNING);
         self.reporter.record_restart(restart, reason).await;
     }
 

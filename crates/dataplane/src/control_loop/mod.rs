@@ -32,7 +32,6 @@ use self::attempts::Round;
 use self::health::{Health, report_hangs};
 use self::inputs::Inputs;
 use self::reporter::Reporter;
-pub use self::reporter::log_restart;
 use self::wait::Waits;
 use crate::canary::SpecSubstitute;
 use crate::composer::Composer;

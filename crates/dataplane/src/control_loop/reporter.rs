@@ -15,11 +15,8 @@ use crate::composer::Composer;
 use crate::fallback::Fallback;
 use crate::local_node::{LocalNode, ProxyObservation};
 use crate::metrics::ApplyMetrics;
-use crate::reloads::{Reload, ReloadLog};
+use crate::reloads::{Reload, ReloadLog, UNASSIGNED_RELOAD_ID};
 use crate::report::{reported_apply_state, shorten};
-
-/// A placeholder for the ID of a reload, which [`ReloadLog::add`] replaces.
-const UNASSIGNED_RELOAD_ID: u64 = 0;
 
 pub(super) struct Reporter {
     cluster: Cluster,
@@ -118,30 +115,13 @@ impl Reporter {
         restart: impl Future<Output = Result<Option<RestoreOutcome>, ApplyError>>,
         reason: &str,
     ) {
-        let at_ms = jiff::Timestamp::now().as_millisecond();
-        let restart = match restart.await {
-            Ok(Some(restart)) => restart,
-            Ok(None) => return,
-            Err(error) => {
-                let error = with_causes(&error);
-                tracing::error!(
-                    error,
-                    "cannot start HAProxy with all or part of its last configuration"
-                );
-                return;
-            }
-        };
-        log_restart(&restart);
-        if let Some(revision) = restart.revision {
-            self.reloads.add(Reload {
-                id: UNASSIGNED_RELOAD_ID,
-                at_ms,
-                revision,
-                reason: reason.to_owned(),
-                handover: None,
-                took_ms: u64::try_from(restart.duration.as_millis()).unwrap_or(u64::MAX),
-                outcome: Ok(restart.pid),
-            });
+        match restart.await {
+            Ok(Some(restart)) => self.reloads.add_restart(&restart, reason),
+            Ok(None) => {}
+            Err(error) => tracing::error!(
+                error = with_causes(&error),
+                "cannot start HAProxy with all or part of its last configuration"
+            ),
         }
     }
 
@@ -270,21 +250,5 @@ pub(super) fn was_reload(result: &Result<ApplyOutcome, ApplyError>) -> bool {
             error,
             ApplyError::Start(_) | ApplyError::Verify(_) | ApplyError::Handover(_)
         ),
-    }
-}
-
-pub fn log_restart(restart: &RestoreOutcome) {
-    let revision = restart.revision.map(|revision| revision.to_string());
-    tracing::info!(
-        revision,
-        pid = restart.pid,
-        took = ?restart.duration,
-        "restarted HAProxy with its last configuration"
-    );
-    for missing in &restart.omitted {
-        tracing::error!(
-            missing,
-            "HAProxy is running without this resource until it becomes available"
-        );
     }
 }
