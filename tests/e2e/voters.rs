@@ -265,7 +265,9 @@ fn only_voter_cannot_leave_before_another_node_has_its_data() {
     // Random comments cannot be compressed, so this spec takes over a minute to reach the joiner.
     let comment = |_| format!("# {:032x}\n", rand::random::<u128>());
     let padding: String = (0..100_000).map(comment).collect();
-    let client = fleet.client_for(1);
+    // The CLI runs on the voter, so that its connection avoids the congested link.
+    let mut client = fleet.client_for(1);
+    client.namespace = Some(fleet.node(1).namespace());
     client
         .apply(&(padding + &fleet.spec("large")), &[])
         .expect_code(0);
@@ -274,8 +276,7 @@ fn only_voter_cannot_leave_before_another_node_has_its_data() {
     fleet.start_with_seeds(2, &[1]);
     wait_until("the voter sees the joiner", FLEET_TIMEOUT, || {
         let is_live = |node: &v1::NodeStatus| node.liveness() == v1::node_status::Liveness::Live;
-        (fleet.status_of(1))
-            .is_ok_and(|status| status.nodes.into_iter().filter(is_live).count() == 2)
+        (client.status()).is_ok_and(|status| status.nodes.into_iter().filter(is_live).count() == 2)
     });
 
     let leave = [
@@ -286,8 +287,8 @@ fn only_voter_cannot_leave_before_another_node_has_its_data() {
         "--yes",
         "--force-without-majority",
     ];
-    let rejected = client.run(&leave);
-    rejected.expect_failure(EXIT_REFUSED, &["n2 (does not vote yet)"]);
+    // The joiner either has no vote yet, or appears dead because of the congestion.
+    client.run(&leave).expect_code(EXIT_REFUSED);
 
     uplink.remove_from(&fleet);
     fleet.wait_voters(&[1, 2]);

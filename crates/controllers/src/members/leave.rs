@@ -64,9 +64,6 @@ pub async fn leave<A: Admin>(
     validate_node_id(&request.node_id)?;
     audit.set_subject(fleet.node.as_str());
     let _guard = signal.lock.lock().await;
-    if fleet.live_peers().is_empty() {
-        return Err(Failure::LastNode(fleet.node.clone()).into());
-    }
     require_successors(fleet, request.force_without_majority).await?;
     tracing::info!(by = author, "leaving the fleet");
     fleet.cluster.resign(Some(UNFIT_REASON));
@@ -100,7 +97,11 @@ async fn require_successors(fleet: &Fleet, is_forced: bool) -> Result<(), Failur
         return Ok(());
     }
     removal::wait_for_votes(fleet, &fleet.node).await;
-    removal::require_remaining_quorum(fleet, &fleet.view(), &fleet.node)
+    let view = fleet.view();
+    if view.live_peers().next().is_none() {
+        return Err(Failure::LastNode(fleet.node.clone()));
+    }
+    removal::require_remaining_quorum(fleet, &view, &fleet.node)
 }
 
 /// Handles `AcceptLeave` on the leader: records that the calling node has left.
