@@ -54,6 +54,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns the store's ID, which the first run assigns. Returns `None` if 0.5.0 has used the store since.
     fn store_id(&self) -> Result<Option<StoreId>, StoreError>;
 
+    /// Makes the ID valid again, or generates the first. The ID never changes, because a list that this node has not
+    /// stored yet may name it.
     fn assign_store_id(&self) -> Result<StoreId, StoreError>;
 
     fn establishment(&self) -> Result<Establishment, StoreError>;

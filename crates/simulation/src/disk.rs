@@ -56,6 +56,8 @@ struct DiskContent {
     /// The ID of the agent's latest run, which increases at each start.
     generation: u64,
     store_id: Option<StoreId>,
+    /// Whether 0.5.0 has used the store since its ID was assigned.
+    is_store_id_invalid: bool,
     /// The highest leadership term that the node has seen.
     term: Term,
     /// The node's latest promise. In this term, the node accepts writes only from this leader.
@@ -125,7 +127,7 @@ impl MemoryStorage {
 
     /// Has the effect of a run of 0.5.0.
     pub(crate) fn invalidate_store_id(&self) {
-        self.state.lock().content.store_id = None;
+        self.state.lock().content.is_store_id_invalid = true;
     }
 
     pub fn set_faults(&self, faults: DiskFaults) {
@@ -353,11 +355,14 @@ impl Storage for MemoryStorage {
     }
 
     fn store_id(&self) -> Result<Option<StoreId>, StoreError> {
-        self.read(|content| content.store_id)
+        self.read(|content| content.store_id.filter(|_| !content.is_store_id_invalid))
     }
 
     fn assign_store_id(&self) -> Result<StoreId, StoreError> {
-        self.write(|content| *content.store_id.insert(StoreId(content.generation)))
+        self.write(|content| {
+            content.is_store_id_invalid = false;
+            *content.store_id.get_or_insert(StoreId(content.generation))
+        })
     }
 
     fn establishment(&self) -> Result<Establishment, StoreError> {

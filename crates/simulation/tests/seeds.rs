@@ -141,6 +141,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         120099654,
         "a leader that had missed a whole rollout wrote its base again, and revived the candidate",
     ),
+    (
+        30003843,
+        "a store got a new ID after a run of 0.5.0, and so lost its seat in a list that it had not stored yet",
+    ),
 ];
 
 fn failure_report(seed: u64) -> Option<String> {

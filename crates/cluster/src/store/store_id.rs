@@ -1,7 +1,7 @@
 //! The store's ID, which ties a node's vote to its data.
 //!
 //! The ID is valid only while `store_id_generation` equals `generation`. 0.5.0 raises only the latter, so running that
-//! release invalidates the ID.
+//! release invalidates the ID until it is assigned again.
 
 use hafleet_model::voters::StoreId;
 use redb::{ReadableTable, Table};
@@ -47,9 +47,10 @@ impl Store {
         self.write(|transaction, _| {
             let mut meta = transaction.open_table(META)?;
             let generation = read(&meta, GENERATION)?.unwrap_or_default();
-            meta.insert(STORE_ID, generation)?;
+            let id = read(&meta, STORE_ID)?.unwrap_or(generation);
+            meta.insert(STORE_ID, id)?;
             meta.insert(STORE_ID_GENERATION, generation)?;
-            Ok(StoreId(generation))
+            Ok(StoreId(id))
         })
     }
 }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_survives_restarts_but_not_a_run_of_an_old_release() {
+    fn id_survives_restarts_and_is_suspended_by_an_old_release() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         let node = NodeId::new("lb1").unwrap();
@@ -80,6 +81,6 @@ mod tests {
 
         store.assign_store_id().unwrap();
         store.begin_generation(&node, 50).unwrap();
-        assert_eq!(store.store_id().unwrap(), Some(StoreId(40)));
+        assert_eq!(store.store_id().unwrap(), Some(StoreId(10)));
     }
 }
