@@ -7,7 +7,7 @@ use hafleet_haproxy::RuntimeSocket;
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{served_by, spawn_app};
+use crate::web::{bind_without_listening, served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -213,14 +213,6 @@ fn reload_does_not_forgive_a_failed_check() {
             wait_for_status(&socket(&home, 2), server, "DOWN").await;
         }
     });
-}
-
-/// Reserves a port, which refuses connections until `listen` is called on the returned socket.
-fn bind_without_listening() -> (tokio::net::TcpSocket, u16) {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let port = socket.local_addr().unwrap().port();
-    (socket, port)
 }
 
 /// Returns the result of the server's last check, such as `L7OK` or `L4CON`, or `None` if no result is available yet.

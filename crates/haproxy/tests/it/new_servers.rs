@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use crate::harness::{Home, apply, render_spec, revision, sandboxed, wait_until};
 use crate::health::socket;
-use crate::web::{Traffic, read_request, served_by, spawn_app};
+use crate::web::{Traffic, bind_without_listening, read_request, served_by, spawn_app};
 
 /// With `rise: 30`, HAProxy alone would need 120 s to mark a server as up, but `wait_until` times out after 60 s. The
 /// tests therefore pass only if the agent marks a new server as up after one successful check.
@@ -63,13 +63,6 @@ async fn wait_until_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) 
         status.starts_with("UP") && check_status == "L4OK"
     })
     .await;
-}
-
-fn bind_without_listening() -> (TcpSocket, u16) {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let port = socket.local_addr().unwrap().port();
-    (socket, port)
 }
 
 fn listen(socket: TcpSocket) -> TcpListener {
