@@ -214,7 +214,7 @@ enum Readiness {
     Ready,
     /// The server's address is not up in its existing backend, and has not failed the current health check.
     Untested,
-    /// The server has no row of its own, but is one of the [`DownServers`].
+    /// The server is one of the [`DownServers`], although it has no row, or a row that is still up.
     KnownDown,
     /// The server is down, and has to recover by itself.
     Down,
@@ -273,8 +273,7 @@ pub(crate) fn with_pending_servers(
     let columns = Columns::parse(column_names);
     let (old_rows, carried_rows) = (columns.rows(reply), columns.rows(carried));
     let down_servers = DownServers::new(&running, applied);
-    let (mut pending_rows, mut pending, mut admitted) =
-        (String::new(), Vec::new(), BTreeSet::new());
+    let (mut pending_rows, mut pending, mut dropped) = (String::new(), Vec::new(), BTreeSet::new());
     for backend in desired.backends() {
         let old_rows = old_rows.get(backend.name.as_str());
         let carried_rows = carried_rows.get(backend.name.as_str());
@@ -283,8 +282,15 @@ pub(crate) fn with_pending_servers(
         let known_down = down_servers.in_backend(backend);
         let readiness = |server: &RenderedServer| {
             let old_row = old_rows.and_then(|rows| rows.get(&*server.name));
+            let is_known_down = known_down.contains(&*server.name);
             match (carried_row(server), old_row) {
-                (Some(row), _) if columns.is_up(row) => Readiness::Ready,
+                // The row of a server that fail-open holds has no failed check.
+                (Some(row), _) if columns.is_up(row) => {
+                    match is_known_down && columns.has_failed_last_check(row) {
+                        true => Readiness::KnownDown,
+                        false => Readiness::Ready,
+                    }
+                }
                 (Some(row), _)
                     if was_pending(&ServerRef::for_server(server))
                         && !columns.has_failed_last_check(row) =>
@@ -293,7 +299,7 @@ pub(crate) fn with_pending_servers(
                 }
                 (Some(_), _) => Readiness::Down,
                 (None, Some(row)) if columns.is_unresolved(row) => Readiness::Down,
-                (None, _) if known_down.contains(&*server.name) => Readiness::KnownDown,
+                (None, _) if is_known_down => Readiness::KnownDown,
                 (None, _)
                     if server.is_checked && old_rows.is_some() && !working.contains(server) =>
                 {
@@ -323,29 +329,34 @@ pub(crate) fn with_pending_servers(
                 _ => best,
             };
             let must_wait = best.is_some_and(|best| best < readiness);
-            match (must_wait, carried_row(server).is_some()) {
-                (true, false) => {
-                    pending_rows.push_str(&columns.untested_line(backend_id, server, STOPPED));
-                    pending.push(ServerRef::for_server(server));
-                }
-                (false, true) => {
-                    admitted.insert((&*server.backend, &*server.name));
-                }
-                (true, true) | (false, false) => {}
+            let row = carried_row(server);
+            // A server without a row starts as up.
+            let starts_down = row.is_some_and(|row| !columns.is_up(row));
+            if must_wait == starts_down {
+                continue;
+            }
+            if row.is_some() {
+                dropped.insert((&*server.backend, &*server.name));
+            }
+            if must_wait {
+                pending_rows.push_str(&match row {
+                    Some(row) => columns.pending_line(row),
+                    None => columns.untested_line(backend_id, server, STOPPED),
+                });
+                pending.push(ServerRef::for_server(server));
             }
         }
     }
-    // A server without a row starts as up.
-    let is_admitted = |line: &str| {
+    let is_dropped = |line: &str| {
         let row: Vec<_> = line.split_whitespace().collect();
         let names = columns
             .get(&row, "be_name")
             .zip(columns.get(&row, "srv_name"));
-        names.is_some_and(|names| admitted.contains(&names))
+        names.is_some_and(|names| dropped.contains(&names))
     };
     let lines = carried.split_inclusive('\n');
     let text: String = lines
-        .filter(|line| admitted.is_empty() || !is_admitted(line))
+        .filter(|line| dropped.is_empty() || !is_dropped(line))
         .collect();
     (text + &pending_rows, pending)
 }
@@ -531,6 +542,16 @@ impl<'a> Columns<'a> {
         ] {
             self.set(&mut row, column, value);
         }
+        row.join(" ") + "\n"
+    }
+
+    /// Returns `row` as the line of a server that is down and awaits a health check. It keeps its address and weight.
+    fn pending_line(&self, row: &[&str]) -> String {
+        let mut row = row.to_vec();
+        self.set(&mut row, "srv_op_state", STOPPED);
+        self.set(&mut row, "srv_check_status", INITIAL_CHECK);
+        self.set(&mut row, "srv_check_result", "0");
+        self.set(&mut row, "srv_check_health", "0");
         row.join(" ") + "\n"
     }
 

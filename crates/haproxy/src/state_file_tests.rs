@@ -178,7 +178,8 @@ fn stored_address_of_a_host_name_is_updated_from_dns() {
 fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
-    let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
+    // The server is up (2), and has passed its last check (15).
+    let up_row = ROW.replace(".1 0 0 7 7 99 8 2 0", ".1 2 0 7 7 99 15 3 4");
     // The old process knows only server `a`, so `b` is new. A new server is *pending* if it must start as down, until
     // its first health check passes. `added_rows` returns the rows for the pending servers, and their names.
     let applied = AppliedConfig::new(&rendered(SPEC));
@@ -201,4 +202,30 @@ fn new_server_starts_down_if_another_is_up() {
     let nothing = (String::new(), Vec::new());
     assert_eq!(added_rows(""), nothing);
     assert_eq!(added_rows(EMPTY), nothing, "all servers are new");
+}
+
+#[test]
+fn falling_server_in_slow_start_becomes_pending_unless_it_is_held() {
+    let config = rendered(
+        "- {name: app, resilient: true, health_check: {type: http, path: /h, rise: 2, slow_start: 60s}, \
+         servers: [{name: a, address: 192.0.2.1, port: 80}, {name: b, address: 192.0.2.2, port: 80}]}\n",
+    );
+    let applied = AppliedConfig::new(&config);
+    // `a` is halfway through its slow start. Its last check timed out (12), and its health has fallen to `rise`.
+    let reply = format!(
+        "{EMPTY}3 app 1 a 192.0.2.1 1 0 100 100 30 12 2 2 6 0 0 0 - 80 - 0 0 - - 0\n\
+         3 app 2 b 192.0.2.2 2 0 100 100 99 15 3 4 6 0 0 0 - 80 - 0 0 - - 0\n"
+    );
+    let reload = |is_held: bool| {
+        let holds = |server: &RenderedServer| is_held && &*server.name == "a";
+        let (none, now) = (SlowStarts::default(), Instant::now());
+        let (carried, _) = carry_over(&reply, &applied, &config, &none, holds, now);
+        let (text, pending) = with_pending_servers(&reply, &carried, &applied, &config, |_| false);
+        let rows = text.lines().filter(|line| line.contains(" a 192.0.2.1 "));
+        let states = rows.map(|row| row.split(' ').nth(5).unwrap().to_owned());
+        (states.collect::<Vec<_>>(), pending)
+    };
+    let a = ServerRef::new("app", "a");
+    assert_eq!(reload(false), (vec![STOPPED.to_owned()], vec![a]));
+    assert_eq!(reload(true), (vec![RUNNING.to_owned()], vec![]));
 }

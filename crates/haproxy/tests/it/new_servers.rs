@@ -460,8 +460,9 @@ async fn spawn_freezing_app(name: &'static str) -> u16 {
 }
 
 /// Lets each of the `freezing` servers fail one check, beside the `healthy` ones. Then applies a change that restarts
-/// the checks, and returns the servers that get requests.
+/// the checks, and returns the servers that get requests. `host` is the address or host name of all servers.
 async fn serving_after_a_failed_check(
+    host: &str,
     fall: u16,
     freezing: &[&'static str],
     healthy: &[&'static str],
@@ -480,6 +481,7 @@ async fn serving_after_a_failed_check(
     );
     let spec = endless_spec(10, &servers)
         .replace(ENDLESS_CHECK, &check)
+        .replace(IP, host)
         .replace("default_backend: app", "routes: [{host: x, backend: app}]");
     apply(&mut proxy, &spec, 1).await;
     for name in freezing {
@@ -493,12 +495,23 @@ async fn serving_after_a_failed_check(
     serving().await
 }
 
+const IP: &str = "127.0.0.1";
+/// A server with this host name keeps its row in the state file, as does a server in slow start.
+const NAME: &str = "localhost";
 const RELOAD: [&str; 2] = ["client: 10s", "client: 11s"];
 
 #[test]
 fn reload_withholds_traffic_from_a_server_that_is_about_to_fall() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(2, &["frozen"], &["good"], RELOAD).await;
+        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], RELOAD).await;
+        assert_eq!(serving, ["good"]);
+    });
+}
+
+#[test]
+fn reload_withholds_traffic_from_a_falling_server_with_a_host_name() {
+    sandboxed(async || {
+        let serving = serving_after_a_failed_check(NAME, 2, &["frozen"], &["good"], RELOAD).await;
         assert_eq!(serving, ["good"]);
     });
 }
@@ -507,7 +520,7 @@ fn reload_withholds_traffic_from_a_server_that_is_about_to_fall() {
 fn renamed_backend_avoids_a_server_that_is_about_to_fall() {
     sandboxed(async || {
         let rename = [": app", ": renamed"];
-        let serving = serving_after_a_failed_check(2, &["frozen"], &["good"], rename).await;
+        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], rename).await;
         assert_eq!(serving, ["good"]);
     });
 }
@@ -515,7 +528,7 @@ fn renamed_backend_avoids_a_server_that_is_about_to_fall() {
 #[test]
 fn reload_keeps_a_server_that_may_fail_further_checks() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(3, &["flaky"], &["good"], RELOAD).await;
+        let serving = serving_after_a_failed_check(IP, 3, &["flaky"], &["good"], RELOAD).await;
         assert_eq!(serving, ["flaky", "good"]);
     });
 }
@@ -523,8 +536,17 @@ fn reload_keeps_a_server_that_may_fail_further_checks() {
 #[test]
 fn reload_keeps_falling_servers_if_they_are_the_majority() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(2, &["a", "b"], &["c", "spare"], RELOAD).await;
+        let healthy = ["c", "spare"];
+        let serving = serving_after_a_failed_check(IP, 2, &["a", "b"], &healthy, RELOAD).await;
         assert_eq!(serving, ["a", "b", "c"]);
+    });
+}
+
+#[test]
+fn reload_keeps_the_only_server_with_a_host_name_although_it_is_falling() {
+    sandboxed(async || {
+        let serving = serving_after_a_failed_check(NAME, 2, &["only"], &[], RELOAD).await;
+        assert_eq!(serving, ["only"]);
     });
 }
 
