@@ -43,7 +43,10 @@ fn aliases_parse_to_the_documented_command() {
         ("block 192.0.2.1 --for 1h", "block add 192.0.2.1 --for 1h"),
         ("block -m list 192.0.2.1", "block add -m list 192.0.2.1"),
         ("unblock 192.0.2.1 -m x", "block remove 192.0.2.1 -m x"),
-        ("roll web --anew -- true", "backend roll web --anew -- true"),
+        (
+            "roll web --anew -- true",
+            "backend roll web --start-over -- true",
+        ),
         ("render a --node lb1", "spec render a --node lb1"),
         ("spec check a", "spec validate a"),
         ("spec list", "spec history"),

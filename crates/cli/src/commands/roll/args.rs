@@ -39,11 +39,11 @@ pub(crate) struct RollArgs {
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(crate) allow_missing: u32,
     /// Resume an incomplete roll with its original command and options
-    #[arg(long, conflicts_with = "anew")]
+    #[arg(long, conflicts_with = "start_over")]
     pub(crate) resume: bool,
     /// Ignore an incomplete roll and start over from the first server
-    #[arg(long)]
-    pub(crate) anew: bool,
+    #[arg(long, alias = "anew")]
+    pub(crate) start_over: bool,
     /// Command to run for each server; {server}, {address}, {port} and {backend} are substituted
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<String>,

@@ -140,7 +140,7 @@ fn incomplete_roll_error(backend: &str, previous: &Record) -> Failure {
     };
     let message = format!(
         "the roll of {backend} that started at {} is incomplete: {} done{out}. Continue it with \
-         --resume, or start over with --anew",
+         --resume, or pass --start-over",
         previous.started_at,
         previous.done.len()
     );

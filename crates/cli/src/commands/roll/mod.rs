@@ -45,7 +45,7 @@ struct Roll<'a> {
 }
 
 pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let mode = match (args.resume, args.anew) {
+    let mode = match (args.resume, args.start_over) {
         (true, _) => ResumeMode::Resume,
         (_, true) => ResumeMode::Restart,
         (false, false) => ResumeMode::New,
@@ -289,7 +289,7 @@ impl Roll<'_> {
             ));
         }
         lines.push(format!(
-            "continue with `hafleet backend roll {} --resume`, or start over with --anew",
+            "continue with `hafleet backend roll {} --resume`, or pass --start-over",
             self.backend
         ));
         Err(Failure::new(reason.exit(), lines.join("\n")))
