@@ -238,7 +238,7 @@ fn partitioned_nodes_reunite_after_forgetting_each_other() {
         let rejected = client
             .run(&["node", "forget", &other_id])
             .expect_code(EXIT_REFUSED);
-        rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
+        rejected.expect_stderr(&["1 of 2 voters", "--force-without-majority"]);
         let args = ["node", "forget", &other_id, "--force-without-majority"];
         client.run(&args).expect_code(0);
         wait_status(&fleet, number, "the quorum is one node", |status| {
@@ -343,7 +343,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
             .all(|node| node.liveness() == Liveness::Dead)
     });
     let minority_write = fleet.client_for(1).apply(&fleet.spec("alone"), &[]);
-    minority_write.expect_failure(EXIT_REFUSED, &["1 of 3 known nodes"]);
+    minority_write.expect_failure(EXIT_REFUSED, &["1 of 3 voters"]);
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 

@@ -181,7 +181,7 @@ pub enum Failure {
         current: Option<Revision>,
     },
     #[error(
-        "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; restore \
+        "{live} of {known} voters are live, and a write needs {needed}; missing: {}; restore \
          nodes, or force the write with --force-without-majority; remove permanently lost nodes with \
          `hafleet node remove NODE --force-without-majority`",
         format_missing(missing)
@@ -198,7 +198,7 @@ pub enum Failure {
     #[error("the request was not executed: {reason}; try again in a few seconds")]
     NoLeader { reason: String },
     #[error(
-        "stored by {stored} of {known} known nodes only (no quorum): the change is not undone and {MAY_TAKE_EFFECT}, \
+        "stored by {stored} of {known} voters only (no quorum): the change is not undone and {MAY_TAKE_EFFECT}, \
          but may be lost if the other nodes accept another write first; see `hafleet status`"
     )]
     NotCommitted { stored: usize, known: u32 },

@@ -156,14 +156,14 @@ pub enum WriteError {
         reason: String,
     },
     #[error(
-        "no quorum: only {live} of {known} known nodes are live, and more than half are required \
+        "no quorum: only {live} of {known} voters are live, and more than half are required \
          (missing: {}): wait for them, or force the write",
         absent_node::format_list(.missing)
     )]
     NoQuorum {
         /// The number of nodes that are live or that responded.
         live: usize,
-        /// The number of known nodes, including unreached seeds.
+        /// The number of voters. Without a list of voters, this includes unreached seeds.
         known: usize,
         /// The nodes that count towards the quorum but are unavailable.
         missing: Vec<AbsentNode>,
