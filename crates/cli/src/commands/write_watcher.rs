@@ -290,14 +290,20 @@ async fn poll_outcome(
     request: &v1::GetChangeOutcomeRequest,
     deadline: Instant,
 ) -> Result<v1::ChangeOutcome, Failure> {
-    let mut progress = None;
+    let mut progress: Option<Progress> = None;
     let mut last_contact = Instant::now();
     loop {
         let call = client.request(request.clone());
         let result = into_message(client.admin.get_change_outcome(call).await);
         let is_over = Instant::now() >= deadline;
         match result {
-            Ok(outcome) if is_over || !outcome.is_pending() => return Ok(outcome),
+            Ok(outcome) if is_over || !outcome.is_pending() => {
+                // Every other outcome gets its own message.
+                if let (Some(progress), Kind::Applied) = (progress, outcome.kind()) {
+                    progress.finish(&format!("{} took no backend down", request.revision));
+                }
+                return Ok(outcome);
+            }
             Ok(outcome) => {
                 last_contact = Instant::now();
                 let start = || Progress::start(format!("checking {}", request.revision));
