@@ -183,6 +183,10 @@ fn updated_line(
         columns.set(&mut row, "srv_op_state", STARTING);
         columns.set(&mut row, "srv_time_since_last_change", &slow_start_end);
     }
+    if columns.is_up(&row) && columns.has_failed_last_check(&row) {
+        // HAProxy does not load the count of failed checks. Beside a failed result, its own count would read as real.
+        columns.set(&mut row, "srv_check_status", INITIAL_CHECK);
+    }
     row.join(" ")
 }
 
@@ -262,6 +266,7 @@ pub(crate) fn with_pending_servers(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
     was_pending: impl Fn(&ServerRef) -> bool,
+    is_held: impl Fn(&RenderedServer) -> bool,
 ) -> (String, Vec<ServerRef>) {
     let header = reply
         .lines()
@@ -284,13 +289,15 @@ pub(crate) fn with_pending_servers(
             let old_row = old_rows.and_then(|rows| rows.get(&*server.name));
             let is_known_down = known_down.contains(&*server.name);
             match (carried_row(server), old_row) {
-                // The row of a server that fail-open holds has no failed check.
-                (Some(row), _) if columns.is_up(row) => {
-                    match is_known_down && columns.has_failed_last_check(row) {
-                        true => Readiness::KnownDown,
-                        false => Readiness::Ready,
-                    }
+                (Some(row), Some(old_row))
+                    if is_known_down
+                        && columns.is_up(row)
+                        && columns.has_failed_last_check(old_row)
+                        && !is_held(server) =>
+                {
+                    Readiness::KnownDown
                 }
+                (Some(row), _) if columns.is_up(row) => Readiness::Ready,
                 (Some(row), _)
                     if was_pending(&ServerRef::for_server(server))
                         && !columns.has_failed_last_check(row) =>
@@ -549,8 +556,6 @@ impl<'a> Columns<'a> {
     fn pending_line(&self, row: &[&str]) -> String {
         let mut row = row.to_vec();
         self.set(&mut row, "srv_op_state", STOPPED);
-        self.set(&mut row, "srv_check_status", INITIAL_CHECK);
-        self.set(&mut row, "srv_check_result", "0");
         self.set(&mut row, "srv_check_health", "0");
         row.join(" ") + "\n"
     }

@@ -184,8 +184,14 @@ fn new_server_starts_down_if_another_is_up() {
     // its first health check passes. `added_rows` returns the rows for the pending servers, and their names.
     let applied = AppliedConfig::new(&rendered(SPEC));
     let added_rows = |state: &str| {
-        let (text, pending) =
-            with_pending_servers(state, state, &applied, &with_two_servers, |_| false);
+        let (text, pending) = with_pending_servers(
+            state,
+            state,
+            &applied,
+            &with_two_servers,
+            |_| false,
+            |_| false,
+        );
         (text.strip_prefix(state).unwrap().to_owned(), pending)
     };
     let pending_rows = |row: &str| added_rows(&format!("{EMPTY}{row}\n"));
@@ -220,7 +226,8 @@ fn falling_server_in_slow_start_becomes_pending_unless_it_is_held() {
         let holds = |server: &RenderedServer| is_held && &*server.name == "a";
         let (none, now) = (SlowStarts::default(), Instant::now());
         let (carried, _) = carry_over(&reply, &applied, &config, &none, holds, now);
-        let (text, pending) = with_pending_servers(&reply, &carried, &applied, &config, |_| false);
+        let (text, pending) =
+            with_pending_servers(&reply, &carried, &applied, &config, |_| false, holds);
         let rows = text.lines().filter(|line| line.contains(" a 192.0.2.1 "));
         let states = rows.map(|row| row.split(' ').nth(5).unwrap().to_owned());
         (states.collect::<Vec<_>>(), pending)

@@ -81,6 +81,7 @@ impl Proxy {
                     &applied,
                     rendered,
                     was_pending,
+                    is_held,
                 );
                 (
                     text,

@@ -14,7 +14,9 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use crate::harness::{Home, apply, render_spec, revision, sandboxed, wait_until};
 use crate::health::socket;
-use crate::web::{Traffic, bind_without_listening, read_request, served_by, spawn_app};
+use crate::web::{
+    Traffic, bind_without_listening, read_request, served_by, spawn_app, spawn_freezing_app,
+};
 
 /// With `rise: 30`, HAProxy alone would need 120 s to mark a server as up, but `wait_until` times out after 60 s. The
 /// tests therefore pass only if the agent marks a new server as up after one successful check.
@@ -434,39 +436,14 @@ fn renamed_backend_avoids_down_servers_unless_all_are_down() {
     });
 }
 
-/// Starts a server that responds with `name`. It passes enough health checks to be fully up and fails the next, and then
-/// responds to no further check. Returns its port.
-async fn spawn_freezing_app(name: &'static str) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        let mut check_statuses = [200, 200, 200, 200, 500].into_iter();
-        let mut unanswered = Vec::new();
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let request = read_request(&mut stream).await.unwrap_or_default();
-            let status = match request.starts_with(b"GET /health") {
-                true => check_statuses.next(),
-                false => Some(200),
-            };
-            let Some(status) = status else {
-                unanswered.push(stream);
-                continue;
-            };
-            let response = format!("HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{name}");
-            let _ = stream.write_all(response.as_bytes()).await;
-        }
-    });
-    port
-}
-
-/// Lets each of the `freezing` servers fail one check, beside the `healthy` ones. Then applies a change that restarts
+/// Lets each of the `freezing` servers fail one check, beside the `healthy` ones. Then applies `changes` that restart
 /// the checks, and returns the servers that get requests. `host` is the address or host name of all servers.
 async fn serving_after_a_failed_check(
     host: &str,
     fall: u16,
     freezing: &[&'static str],
     healthy: &[&'static str],
-    change: [&str; 2],
+    changes: &[[&str; 2]],
 ) -> Vec<String> {
     let (home, mut proxy) = Home::with_proxy().await;
     let mut servers = Vec::new();
@@ -491,7 +468,9 @@ async fn serving_after_a_failed_check(
         })
         .await;
     }
-    apply(&mut proxy, &spec.replace(change[0], change[1]), 2).await;
+    for [old, new] in changes {
+        apply(&mut proxy, &spec.replace(old, new), 2).await;
+    }
     serving().await
 }
 
@@ -503,7 +482,7 @@ const RELOAD: [&str; 2] = ["client: 10s", "client: 11s"];
 #[test]
 fn reload_withholds_traffic_from_a_server_that_is_about_to_fall() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], RELOAD).await;
+        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], &[RELOAD]).await;
         assert_eq!(serving, ["good"]);
     });
 }
@@ -511,7 +490,8 @@ fn reload_withholds_traffic_from_a_server_that_is_about_to_fall() {
 #[test]
 fn reload_withholds_traffic_from_a_falling_server_with_a_host_name() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(NAME, 2, &["frozen"], &["good"], RELOAD).await;
+        let serving =
+            serving_after_a_failed_check(NAME, 2, &["frozen"], &["good"], &[RELOAD]).await;
         assert_eq!(serving, ["good"]);
     });
 }
@@ -520,7 +500,7 @@ fn reload_withholds_traffic_from_a_falling_server_with_a_host_name() {
 fn renamed_backend_avoids_a_server_that_is_about_to_fall() {
     sandboxed(async || {
         let rename = [": app", ": renamed"];
-        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], rename).await;
+        let serving = serving_after_a_failed_check(IP, 2, &["frozen"], &["good"], &[rename]).await;
         assert_eq!(serving, ["good"]);
     });
 }
@@ -528,7 +508,16 @@ fn renamed_backend_avoids_a_server_that_is_about_to_fall() {
 #[test]
 fn reload_keeps_a_server_that_may_fail_further_checks() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(IP, 3, &["flaky"], &["good"], RELOAD).await;
+        let serving = serving_after_a_failed_check(IP, 3, &["flaky"], &["good"], &[RELOAD]).await;
+        assert_eq!(serving, ["flaky", "good"]);
+    });
+}
+
+#[test]
+fn second_reload_does_not_count_as_a_failed_check() {
+    sandboxed(async || {
+        let reloads = [RELOAD, ["client: 10s", "client: 12s"]];
+        let serving = serving_after_a_failed_check(NAME, 3, &["flaky"], &["good"], &reloads).await;
         assert_eq!(serving, ["flaky", "good"]);
     });
 }
@@ -537,7 +526,7 @@ fn reload_keeps_a_server_that_may_fail_further_checks() {
 fn reload_keeps_falling_servers_if_they_are_the_majority() {
     sandboxed(async || {
         let healthy = ["c", "spare"];
-        let serving = serving_after_a_failed_check(IP, 2, &["a", "b"], &healthy, RELOAD).await;
+        let serving = serving_after_a_failed_check(IP, 2, &["a", "b"], &healthy, &[RELOAD]).await;
         assert_eq!(serving, ["a", "b", "c"]);
     });
 }
@@ -545,7 +534,7 @@ fn reload_keeps_falling_servers_if_they_are_the_majority() {
 #[test]
 fn reload_keeps_the_only_server_with_a_host_name_although_it_is_falling() {
     sandboxed(async || {
-        let serving = serving_after_a_failed_check(NAME, 2, &["only"], &[], RELOAD).await;
+        let serving = serving_after_a_failed_check(NAME, 2, &["only"], &[], &[RELOAD]).await;
         assert_eq!(serving, ["only"]);
     });
 }

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use crate::equivalence::newest_socket;
 use crate::harness::{Home, apply, revision, sandboxed, wait_until};
-use crate::web::{http_get, read_request, served_by};
+use crate::web::{http_get, read_request, served_by, spawn_freezing_app};
 
 const WEB: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 /// A health check that reacts immediately.
@@ -568,6 +568,28 @@ fn fail_open_survives_a_reload_and_a_restart_of_the_agent() {
         let _agent = Agent::start(&proxy);
         apply(&mut proxy, &reloaded, 2).await;
         wait_for_responders("a").await;
+    });
+}
+
+#[test]
+fn reload_after_one_failed_check_does_not_take_down_a_server_with_a_host_name() {
+    sandboxed(async || {
+        let port = spawn_freezing_app("a").await;
+        let servers = [format!("{{name: a, address: localhost, port: {port}}}")];
+        let backend = "resilient: true, timeouts: {check: 100s}, \
+                       health_check: {type: http, path: /health, interval: 300ms}";
+        let (home, mut proxy) = Home::with_proxy().await;
+        apply(&mut proxy, &spec("", backend, &servers), 1).await;
+        wait_until("a check has failed", async || {
+            let stats = newest_socket(&home).stat().await.unwrap();
+            let result = stats.server("app", "a").unwrap().field("check_status");
+            result.is_some_and(|result| result.ends_with("L7STS"))
+        })
+        .await;
+        let reloaded = spec("timeouts: {client: 9s}", backend, &servers);
+        apply(&mut proxy, &reloaded, 2).await;
+        let _agent = Agent::start(&proxy);
+        assert_eq!(lasting_responders().await, "a");
     });
 }
 

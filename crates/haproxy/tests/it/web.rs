@@ -335,3 +335,28 @@ pub(crate) fn bind_without_listening() -> (TcpSocket, u16) {
     let port = socket.local_addr().unwrap().port();
     (socket, port)
 }
+
+/// Starts a server that responds with `name`. It passes enough health checks to be fully up and fails the next, and then
+/// responds to no further check. Returns its port.
+pub(crate) async fn spawn_freezing_app(name: &'static str) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        let mut check_statuses = [200, 200, 200, 200, 500].into_iter();
+        let mut unanswered = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let request = read_request(&mut stream).await.unwrap_or_default();
+            let status = match request.starts_with(b"GET /health") {
+                true => check_statuses.next(),
+                false => Some(200),
+            };
+            let Some(status) = status else {
+                unanswered.push(stream);
+                continue;
+            };
+            let response = format!("HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{name}");
+            let _ = stream.write_all(response.as_bytes()).await;
+        }
+    });
+    port
+}
