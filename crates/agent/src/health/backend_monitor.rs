@@ -282,6 +282,8 @@ impl BackendMonitor {
         let expected_up = self.inspector.expected_up(backend.proxy());
         let mut failure = backend_failure(backend, &statuses, needs_servers, expected_up, now_ms);
         failure.take_if(|failure| self.is_caused_by_update(backend, failure));
+        let was_failing = self.failure_starts.0.contains_key(backend.proxy());
+        failure.take_if(|failure| !was_failing && !failure.is_down && only_awaits_new(&statuses));
         if let Some(failure) = &mut failure {
             failure.is_failing_open =
                 failure.is_down && self.is_failing_open(backend.proxy(), servers);
@@ -482,6 +484,16 @@ fn is_serving(state: ServerState) -> bool {
 /// Returns whether a server is out of service because of failed health checks.
 fn is_down(state: ServerState) -> bool {
     matches!(state, ServerState::Down | ServerState::GoingUp)
+}
+
+/// Returns whether the servers that are down have all passed a check, and never failed one. A new server is in that state
+/// until the agent marks it up.
+fn only_awaits_new(servers: &[ServerStatus<'_>]) -> bool {
+    let down = Vec::from_iter(servers.iter().filter(|server| is_down(server.state)));
+    !down.is_empty()
+        && down.iter().all(|server| {
+            server.state == ServerState::GoingUp && server.row.number("chkfail") == Some(0)
+        })
 }
 
 /// Returns the failure of `backend`, or `None` if it is healthy. An empty backend fails only if it `needs_servers`.
@@ -709,6 +721,25 @@ mod tests {
             None,
             now_ms,
         )
+    }
+
+    #[test]
+    fn new_server_that_has_passed_its_check_is_not_a_failure() {
+        // Each server has its status and its number of failed checks.
+        for (states, expected) in [
+            (&["UP,0", "DOWN 1/2,0"][..], true),
+            (&["UP,0", "DOWN 1/2,3"], false),
+            (&["UP,0", "DOWN,0"], false),
+            (&["UP,0", "DOWN 1/2,0", "DOWN,3"], false),
+            (&["UP,0"], false),
+        ] {
+            let row = |(index, state)| format!("db,s{index},{state},2,\n");
+            let rows: String = states.iter().enumerate().map(row).collect();
+            let page = format!("# pxname,svname,status,chkfail,type,\n{rows}");
+            let page = Statistics::parse(&page).unwrap();
+            let statuses = server_statuses(&servers(&page, "db"), None);
+            assert_eq!(only_awaits_new(&statuses), expected, "{states:?}");
+        }
     }
 
     #[test]
