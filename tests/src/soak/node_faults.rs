@@ -384,7 +384,15 @@ impl NodeFault {
                     .map(|node| SpanKind::Excuse(exception, Scope::Node(*node))),
             );
         }
-        kinds.extend(self.is_obstacle().then_some(SpanKind::Obstacle));
+        // A stopped HAProxy explains failed probes, so peers detect a closed port only after it has restarted.
+        let closes_port = |fault| matches!(fault, Self::ClosedPort(..));
+        if self == Self::KilledHaproxy && world.plan.node_faults().any(closes_port) {
+            kinds.push(SpanKind::Excuse(Exception::NodeStalls, Scope::Node(node)));
+        }
+        // An agent that restarts on such a disk rejoins the fleet only once the disk works.
+        let keeps_agent_out =
+            self.remounts_disk() && world.plan.node_faults().any(Self::stops_agent);
+        kinds.extend((self.is_obstacle() || keeps_agent_out).then_some(SpanKind::Obstacle));
         kinds.extend(self.stops_agent().then_some(SpanKind::AgentStopped));
         kinds.extend(self.cuts_links().then_some(SpanKind::Partition));
         // A node that cannot store its own discovery results depends on those of its peers.
