@@ -37,7 +37,7 @@ async fn wait_for_map(home: &Home, rates: &[(&str, &str)]) {
     .await;
 }
 
-/// Sends `count` requests over one connection, and returns the number of 204 responses.
+/// Sends `count` requests over one connection, and returns the number of 200 responses.
 fn send_blocking(count: usize) -> io::Result<usize> {
     let stream = std::net::TcpStream::connect("127.0.0.1:8080")?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -45,7 +45,7 @@ fn send_blocking(count: usize) -> io::Result<usize> {
     for _ in 0..count {
         io::Write::write_all(&mut &stream, format!("{GET}\r\n\r\n").as_bytes())?;
         while let Some(line) = lines.next().transpose()?.filter(|line| !line.is_empty()) {
-            successes += usize::from(line.starts_with("HTTP/1.1 204"));
+            successes += usize::from(line.starts_with("HTTP/1.1 200"));
         }
     }
     Ok(successes)
@@ -149,11 +149,12 @@ fn request_that_spans_a_reload_is_sampled_and_counted() {
 fn stalled_reader_fails_no_request_and_learns_of_its_losses() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // Long names fill the ring with fewer requests. The backend responds by itself.
+        // Long names fill the ring with fewer requests. The backend responds by itself, but not with 204, after which
+        // HAProxy 3.0 closes the connection.
         let name = "n".repeat(128);
         let spec = format!(
             "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: {name}}}]\n\
-             backends: [{{name: {name}, raw: [http-request return status 204]}}]\n"
+             backends: [{{name: {name}, raw: [http-request return status 200]}}]\n"
         );
         apply(&mut proxy, &spec, 1).await;
         let mut latency = proxy.inspector().sample_latency();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hafleet_haproxy::Version;
 use hafleet_haproxy::render::{CLIENT_TIMEOUT_RULES_SINCE, DYNAMIC_BACKENDS_SINCE};
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::spec::{load, load_part};
@@ -283,10 +284,13 @@ fn silence_of_an_unfinished_grpc_call_is_limited_by_its_route() {
         let grpc = &format!("Content-Type: application/grpc+proto\r\n{upload}");
         let mut cases = vec![(8080, "other/", &**grpc, "cut")];
         // In HAProxy 2.6, the client timeout of an unfinished request stops once the response has started.
-        if proxy.binary().version >= CLIENT_TIMEOUT_RULES_SINCE {
+        let version = proxy.binary().version;
+        let keeps_client_timeout = version >= Version::new(2, 8, 0);
+        if keeps_client_timeout {
             cases.push((8080, "timed/", upload, "cut"));
         }
-        cases.push((8080, "timed/", grpc, LAST_WORD));
+        let is_cut = keeps_client_timeout && version < CLIENT_TIMEOUT_RULES_SINCE;
+        cases.push((8080, "timed/", grpc, if is_cut { "cut" } else { LAST_WORD }));
         assert_outcomes(&cases).await;
     });
 }
