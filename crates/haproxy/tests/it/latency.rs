@@ -149,8 +149,8 @@ fn request_that_spans_a_reload_is_sampled_and_counted() {
 fn stalled_reader_fails_no_request_and_learns_of_its_losses() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // Long names fill the ring with fewer requests. The backend responds by itself, but not with 204, after which
-        // HAProxy 3.0 closes the connection.
+        // Long names fill the ring with fewer requests. The backend needs no server. It returns 200, because
+        // HAProxy 3.0 closes the connection after a 204.
         let name = "n".repeat(128);
         let spec = format!(
             "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: {name}}}]\n\
