@@ -57,6 +57,8 @@ struct App {
     name: &'static str,
     port: u16,
     fault: Mutex<Fault>,
+    /// How long a health check waits for its response.
+    check_delay: Mutex<Duration>,
     /// The method and path of each request, other than health checks.
     requests: Mutex<Vec<String>>,
 }
@@ -68,6 +70,7 @@ impl App {
             name,
             port: listener.local_addr().unwrap().port(),
             fault: Mutex::new(fault),
+            check_delay: Mutex::default(),
             requests: Mutex::default(),
         });
         let server = Arc::clone(&app);
@@ -85,7 +88,10 @@ impl App {
         let [method, path, ..] = Vec::from_iter(request.split(' '))[..] else {
             return;
         };
-        if path != "/health" {
+        if path == "/health" {
+            let delay = *self.check_delay.lock();
+            tokio::time::sleep(delay).await;
+        } else {
             self.requests.lock().push(format!("{method} {path}"));
         }
         if path == "/slow" {
@@ -189,29 +195,30 @@ impl Agent {
     }
 }
 
-/// Waits until the agent reports `statuses` for the servers, followed by the backend's status and number of servers.
+/// Returns the statuses that the agent reports for the servers, followed by the backend's status and number of servers.
+async fn report(proxy: &Proxy) -> String {
+    let page = proxy
+        .inspector()
+        .raw_stats(6, false)
+        .await
+        .unwrap()
+        .unwrap()
+        .stat;
+    let page = Statistics::parse(&page).unwrap();
+    let rows = page.rows().filter(|row| row.proxy() == "app");
+    let statuses = rows.map(|row| {
+        if row.is_untested() {
+            "new"
+        } else {
+            row.status()
+        }
+    });
+    let count = page.backend("app").unwrap().field("act").unwrap();
+    Vec::from_iter(statuses.chain([count])).join(", ")
+}
+
 async fn wait_for_report(proxy: &Proxy, expected: &str) {
-    wait_until(expected, async || {
-        let page = proxy
-            .inspector()
-            .raw_stats(6, false)
-            .await
-            .unwrap()
-            .unwrap()
-            .stat;
-        let page = Statistics::parse(&page).unwrap();
-        let rows = page.rows().filter(|row| row.proxy() == "app");
-        let statuses = rows.map(|row| {
-            if row.is_untested() {
-                "new"
-            } else {
-                row.status()
-            }
-        });
-        let count = page.backend("app").unwrap().field("act").unwrap();
-        Vec::from_iter(statuses.chain([count])).join(", ") == expected
-    })
-    .await;
+    wait_until(expected, async || report(proxy).await == expected).await;
 }
 
 /// Sends requests for [`FALL_TIME`], and returns the servers and error statuses that they get.
@@ -520,6 +527,32 @@ fn fail_open_uses_only_servers_in_service_that_have_passed() {
 
         set_all(&apps, Fault::Foreign);
         wait_for_responders("503").await;
+    });
+}
+
+#[test]
+fn fail_open_does_not_change_while_a_slow_check_is_running() {
+    sandboxed(async || {
+        let apps = start_apps([Fault::None; 2]).await;
+        let (_home, mut proxy) = Home::with_proxy().await;
+        let _agent = Agent::start(&proxy);
+        let spec = spec("", &format!("resilient: true, {CHECK}"), &entries(&apps));
+        apply(&mut proxy, &spec, 1).await;
+        wait_for_report(&proxy, "UP, UP, UP, 2").await;
+        apps[0].set(Fault::Unhealthy);
+        apps[1].set(Fault::Foreign);
+        let expected = "DOWN (fail-open), DOWN, DOWN, 0";
+        wait_for_report(&proxy, expected).await;
+
+        for app in &apps {
+            *app.check_delay.lock() = Duration::from_secs(1);
+        }
+        let start = Instant::now();
+        while start.elapsed() < FALL_TIME {
+            assert_eq!(report(&proxy).await, expected);
+            assert_eq!(served_by(WEB, "x", "/").await, "a");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     });
 }
 

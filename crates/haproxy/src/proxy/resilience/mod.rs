@@ -330,24 +330,24 @@ fn reading(server: &RenderedServer, check: &HealthCheck, row: Row<'_>) -> Readin
         _ => Health::Down,
     };
     // HAProxy prefixes the result with `* ` while the next check is running.
-    let check = match row
-        .field("check_status")
-        .map(|result| result.trim_start_matches("* "))
-    {
+    let result = row.field("check_status");
+    let is_running = result.is_some_and(|result| result.starts_with("* "));
+    let check = match result.map(|result| result.trim_start_matches("* ")) {
         _ if !server.is_checked || state == "no" => Check::Absent,
         None | Some("INI" | "UNK") => Check::Pending,
         Some("L4OK" | "L6OK" | "L7OK") => Check::Passed,
         Some("L7TOUT") => Check::Unwell,
-        Some("L7STS" | "L7RSP")
-            if check.check_type != HealthCheckType::Http || number("check_code") >= 500 =>
-        {
-            Check::Unwell
-        }
+        Some("L7STS" | "L7RSP") => match number("check_code") {
+            _ if check.check_type != HealthCheckType::Http => Check::Unwell,
+            0 if is_running => Check::Unclear,
+            500.. => Check::Unwell,
+            _ => Check::Failed,
+        },
         Some(_) => Check::Failed,
     };
     // HAProxy's health counter peaks at `rise + fall - 1`, and each failed check lowers it by one.
-    let failed_checks = match (health, check) {
-        (Health::Up | Health::Stopping, Check::Unwell | Check::Failed) => {
+    let failed_checks = match health {
+        Health::Up | Health::Stopping if check.is_failure() => {
             (number("check_rise") + number("check_fall")).saturating_sub(number("check_health") + 1)
         }
         _ => 0,

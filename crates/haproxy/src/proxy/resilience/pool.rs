@@ -56,6 +56,14 @@ pub(super) enum Check {
     Unwell,
     /// Any other failure, such as a refused connection or status 404. Another service may have taken the address.
     Failed,
+    /// Either of the previous two. HAProxy discards the status code that tells them apart when the next check starts.
+    Unclear,
+}
+
+impl Check {
+    pub(super) fn is_failure(self) -> bool {
+        matches!(self, Self::Unwell | Self::Failed | Self::Unclear)
+    }
 }
 
 /// HAProxy's operational state of a server.
@@ -375,7 +383,7 @@ impl Server {
     }
 
     fn is_failing(&self) -> bool {
-        matches!(self.reading.check, Check::Unwell | Check::Failed)
+        self.reading.check.is_failure()
     }
 
     fn failed_checks(&self) -> u16 {
@@ -406,6 +414,7 @@ impl Server {
         let may_work = match self.reading.check {
             Check::Unwell => true,
             Check::Failed => self.has_new_check(policy),
+            Check::Unclear => self.is_held || self.has_new_check(policy),
             Check::Pending => self.is_held,
             Check::Absent | Check::Passed => false,
         };

@@ -383,6 +383,18 @@ fn fail_open_skips_servers_that_may_not_be_ours() {
 }
 
 #[test]
+fn unclear_result_neither_starts_nor_ends_fail_open() {
+    let mut backend = Backend::new(2);
+    backend.servers[0].check = Check::Unwell;
+    backend.servers[1].check = Check::Failed;
+    backend.assert_after(10, "UD");
+    backend
+        .all(|server| server.check = Check::Unclear)
+        .assert_during(30, "UD");
+    assert_eq!(backend.statuses(), [FAILING_OPEN]);
+}
+
+#[test]
 fn fail_open_waits_for_backups() {
     let mut backend = Backend::new(2);
     backend.servers[1].reading.tier = Some(1);
