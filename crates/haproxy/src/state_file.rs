@@ -184,7 +184,8 @@ fn updated_line(
         columns.set(&mut row, "srv_time_since_last_change", &slow_start_end);
     }
     if columns.is_up(&row) && columns.has_failed_last_check(&row) {
-        // HAProxy does not load the count of failed checks. Beside a failed result, its own count would read as real.
+        // HAProxy loads a failed result, but sets the health counter by itself. Fail-open would read that counter as a
+        // series of failed checks, so the result is reset as well.
         columns.set(&mut row, "srv_check_status", INITIAL_CHECK);
     }
     row.join(" ")
@@ -553,6 +554,7 @@ impl<'a> Columns<'a> {
     }
 
     /// Returns `row` as the line of a server that is down and awaits a health check. It keeps its address and weight.
+    /// `row` must not have a failed check result, which [`updated_line`] removes from every row that is up.
     fn pending_line(&self, row: &[&str]) -> String {
         let mut row = row.to_vec();
         self.set(&mut row, "srv_op_state", STOPPED);
