@@ -334,6 +334,25 @@ impl NodeFault {
         }
     }
 
+    /// Returns whether this fault, which overlaps `other`, keeps the agent out of the fleet. An agent that restarts on an
+    /// unwritable disk rejoins only once the disk works.
+    fn keeps_agent_out(self, other: Self) -> bool {
+        self.remounts_disk()
+            && matches!(
+                other,
+                Self::KilledAgent
+                    | Self::RestartedAgents { .. }
+                    | Self::ClockSkew { restarts: true, .. }
+                    | Self::SitePowerLoss { .. }
+            )
+    }
+
+    /// Returns whether this fault delays the detection of `other`, which it overlaps. A stopped HAProxy explains failed
+    /// probes, so peers detect a closed port only after it has restarted.
+    fn delays_detection(self, other: Self) -> bool {
+        self == Self::KilledHaproxy && matches!(other, Self::ClosedPort(..))
+    }
+
     /// Returns how long the agent may need after the fault to report the failures that it has missed.
     fn detection_time(self) -> Option<Duration> {
         match self {
@@ -384,19 +403,17 @@ impl NodeFault {
                     .map(|node| SpanKind::Excuse(exception, Scope::Node(*node))),
             );
         }
-        // A stopped HAProxy explains failed probes, so peers detect a closed port only after it has restarted.
-        let closes_port = |fault| matches!(fault, Self::ClosedPort(..));
-        if self == Self::KilledHaproxy && world.plan.node_faults().any(closes_port) {
+        // All events of a plan overlap.
+        let others = || world.plan.node_faults();
+        if others().any(|other| self.delays_detection(other)) {
             kinds.push(SpanKind::Excuse(Exception::NodeStalls, Scope::Node(node)));
         }
-        // An agent that restarts on such a disk rejoins the fleet only once the disk works.
-        let keeps_agent_out =
-            self.remounts_disk() && world.plan.node_faults().any(Self::stops_agent);
+        let keeps_agent_out = others().any(|other| self.keeps_agent_out(other));
         kinds.extend((self.is_obstacle() || keeps_agent_out).then_some(SpanKind::Obstacle));
         kinds.extend(self.stops_agent().then_some(SpanKind::AgentStopped));
         kinds.extend(self.cuts_links().then_some(SpanKind::Partition));
         // A node that cannot store its own discovery results depends on those of its peers.
-        let is_cut_off = self.blocks_writes() && world.plan.node_faults().any(Self::cuts_links);
+        let is_cut_off = self.blocks_writes() && others().any(Self::cuts_links);
         if self.stops_agent() || is_cut_off {
             kinds.extend(
                 world
@@ -521,5 +538,28 @@ impl NodeFault {
                 Box::new(fault::PowerLoss::of_several(nodes, head_start))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NodeFault::*;
+    use super::*;
+
+    #[test]
+    fn only_a_restart_on_an_unwritable_disk_keeps_the_agent_out() {
+        assert!(UnwritableDisk.keeps_agent_out(RestartedAgents { keeps_seeds: true }));
+        assert!(!FullDisk.keeps_agent_out(KilledAgent));
+        for other in [UnwritableDisk, SuspendedAgent, FdExhaustion, KilledHaproxy] {
+            assert!(!UnwritableDisk.keeps_agent_out(other), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_crash_of_haproxy_delays_the_detection_of_a_closed_port() {
+        let closed_port = ClosedPort(443, Firewall::Drops);
+        assert!(KilledHaproxy.delays_detection(closed_port));
+        assert!(!FullDisk.delays_detection(closed_port));
+        assert!(!KilledHaproxy.delays_detection(LostRoute(RouteLoss::Unreachable)));
     }
 }
