@@ -4,7 +4,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use hafleet_api::failure::{diagnostics, may_take_effect};
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 /// The exit status of a failed command, as documented in `hafleet --help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +91,17 @@ impl Failure {
     }
 }
 
+/// Returns why a call got no response, or `None` if `message` is the agent's own.
+fn missing_response(message: &str) -> Option<String> {
+    if message == TimeoutExpired(()).to_string() {
+        return Some("the agent did not respond in time; `--timeout` sets the limit".to_owned());
+    }
+    let is_broken = CONNECTION_ERRORS
+        .iter()
+        .any(|prefix| message.starts_with(prefix));
+    is_broken.then(|| format!("the connection to the agent broke during the call ({message})"))
+}
+
 impl From<&Status> for Failure {
     fn from(status: &Status) -> Self {
         if let Some(failure) = Self::for_renamed_field(status) {
@@ -111,14 +122,11 @@ impl From<&Status> for Failure {
         if status.code() == Code::Unimplemented {
             message = format!("an agent is too old for this command; upgrade it first ({message})");
         }
-        if CONNECTION_ERRORS
-            .iter()
-            .any(|prefix| message.starts_with(prefix))
-        {
+        if let Some(cause) = missing_response(&message) {
             // tonic reports some broken connections as `Unknown` or `Internal`.
             exit = Exit::Unreachable;
             message = format!(
-                "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
+                "{cause}. If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
             );
         }
         for diagnostic in diagnostics(status).iter().map(ToString::to_string) {
@@ -190,10 +198,11 @@ mod tests {
     }
 
     #[test]
-    fn broken_connection_is_reported_as_an_unknown_outcome() {
+    fn call_without_a_response_is_reported_as_an_unknown_outcome() {
         for status in [
             Status::unavailable("http2 error"),
             Status::unknown("transport error"),
+            Status::from_error(Box::new(TimeoutExpired(()))),
             Status::internal("h2 protocol error: error reading a body from connection"),
         ] {
             let failure = Failure::from(status);
