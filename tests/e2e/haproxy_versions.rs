@@ -107,7 +107,8 @@ impl Fixture {
 
     fn start_load(&self) -> Load {
         let targets = vec![self.fleet.node(1).traffic_address()];
-        Load::start(self.fleet.outside(), LoadPlan { targets, rate: 50 })
+        // Each request costs a TLS handshake, and several of these tests run concurrently.
+        Load::start(self.fleet.outside(), LoadPlan { targets, rate: 15 })
     }
 
     fn wait_served_by(&self, port: u16) {
