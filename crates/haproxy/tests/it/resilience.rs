@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::proxy::ResilienceController;
@@ -365,6 +366,56 @@ fn request_that_crashes_its_server_is_not_retried() {
         apply(&mut proxy, &spec("", "resilient: true", &entries(&apps)), 1).await;
         assert!(!succeeds("GET", "/crash").await);
         assert_eq!(received(&apps), ["GET /crash"]);
+    });
+}
+
+/// Starts a relay to the local port `target` that waits 2 s before it forwards a connection, as a busy server would.
+/// Returns its port, and the number of connections that it has accepted.
+async fn start_slow_relay(target: u16) -> (u16, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let connections = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&connections);
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            counter.fetch_add(1, Ordering::Relaxed);
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    (port, connections)
+}
+
+#[test]
+fn slow_tls_handshake_is_not_retried() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::with_proxy().await;
+        home.write_certificate("site.pem", "site.example");
+        for (sequence, resilient) in [(1, false), (2, true)] {
+            let (port, connections) = start_slow_relay(9443).await;
+            let spec = format!(
+                "version: 1
+frontends:
+- {{name: web, binds: [{{port: 8080}}], default_backend: app{sequence}}}
+- name: origin
+  binds: [{{port: 9443, tls: {{certificates: [site.pem]}}}}]
+  raw: [http-request return status 200]
+backends:
+- name: app{sequence}
+  resilient: {resilient}
+  servers: [{{name: a, address: 127.0.0.1, port: {port}, tls: {{verify: false}}}}]
+"
+            );
+            apply(&mut proxy, &spec, sequence).await;
+            let outcome = (
+                succeeds("GET", "/").await,
+                connections.load(Ordering::Relaxed),
+            );
+            assert_eq!(outcome, (true, 1), "resilient: {resilient}");
+        }
     });
 }
 

@@ -208,6 +208,15 @@ impl<'a> RawLines<'a> {
         directive.or_else(|| self.server_option(&["agent-check", "disabled", "track"]))
     }
 
+    fn enables_tls(&self) -> bool {
+        self.0.iter().any(|words| {
+            matches!(
+                words[..],
+                ["default-server" | "server" | "server-template", ..]
+            ) && words.contains(&"ssl")
+        })
+    }
+
     pub(super) fn closes_sessions(&self) -> bool {
         self.server_option(&["on-marked-down"]).is_some()
     }
@@ -238,7 +247,13 @@ impl Spec {
 
     fn apply_preset(&self, backend: &Backend, raw: &RawLines<'_>, settings: &mut Resilience) {
         let (own, defaults) = (&backend.timeouts, &self.defaults.timeouts);
-        if own.connect.or(defaults.connect).is_none() && !raw.has(&["timeout", "connect"]) {
+        let has_connect_timeout =
+            own.connect.or(defaults.connect).is_some() || raw.has(&["timeout", "connect"]);
+        // The timeout includes the TLS handshake, so a busy server would have to repeat that work for each retry.
+        let uses_tls = backend.discovered.tls.is_some()
+            || backend.servers.iter().any(|server| server.tls.is_some())
+            || raw.enables_tls();
+        if !has_connect_timeout && !uses_tls {
             settings.connect_timeout = Some(PRESET_CONNECT_TIMEOUT);
             if own.queue.or(defaults.queue).is_none() && !raw.has(&["timeout", "queue"]) {
                 settings.queue_timeout = Some(PRESET_QUEUE_TIMEOUT);

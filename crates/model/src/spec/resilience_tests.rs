@@ -57,6 +57,12 @@ fn preset_yields_to_fields_and_raw_lines() {
         (on, "CHECK, raw: ['retry-on none', 'timeout connect 9s']", "eject=3 open"),
         (on, "CHECK, raw: ['server a a:1']", "1s retries=3x4"),
         (on, "CHECK, raw: ['default-server observe layer4']", "1s retries=3x4 open"),
+        (on, "servers: [{name: a, address: a, port: 1, tls: {verify: false}}]", "retries=3x4"),
+        (on, "discovered: {tls: {verify: false}}, timeouts: {connect: 2s}", "2s retries=3x4"),
+        (on, "discovered: {tls: {verify: false}}", "retries=3x4"),
+        (on, "raw: ['default-server ssl']", "retries=3x4"),
+        (on, "raw: ['server a a:1 ssl']", "retries=3x4"),
+        (on, "raw: ['http-check connect ssl']", "1s retries=3x4"),
         ("resilient: true, timeouts: {connect: 9s}, raw: ['retries 1']", "", "retries=rawx4"),
     ];
     for (defaults, backend, expected) in cases {
