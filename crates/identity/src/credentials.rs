@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, NamedGroup, ServerConfig};
 
 use crate::certificate::{self, CertificateDetails};
 use crate::identity_files::{self, root_store};
@@ -456,9 +456,15 @@ impl Credentials {
 /// need this; hafleet's own connections specify the provider explicitly.
 pub fn install_default_provider() {
     // An error only means that a provider is already installed.
-    let _ = aws_lc_rs::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
+/// Returns the default provider, except that P-384 is the last choice for key exchange.
+///
+/// Clients send a key share for the first classical group too. That is free for X25519, which is part of the preferred
+/// post-quantum group. P-384 also costs milliseconds on a server without ML-KEM, such as HAProxy with OpenSSL 3.0.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let mut provider = aws_lc_rs::default_provider();
+    (provider.kx_groups).sort_by_key(|group| group.name() == NamedGroup::secp384r1);
+    Arc::new(provider)
 }

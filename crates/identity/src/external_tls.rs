@@ -161,3 +161,58 @@ impl ServerCertVerifier for NoVerification {
 
     signature_checks!();
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::crypto::aws_lc_rs::{self, kx_group};
+    use rustls::crypto::{CryptoProvider, SupportedKxGroup};
+    use rustls::pki_types::PrivateKeyDer;
+    use rustls::{HandshakeKind, NamedGroup, ServerConfig};
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+    use crate::Bundle;
+
+    async fn negotiate(
+        server_groups: &[&'static dyn SupportedKxGroup],
+    ) -> (NamedGroup, HandshakeKind) {
+        let provider = CryptoProvider {
+            kx_groups: server_groups.to_vec(),
+            ..aws_lc_rs::default_provider()
+        };
+        let bundle = Bundle::placeholder().unwrap();
+        let pem = bundle.pem().expose().as_bytes();
+        let chain = vec![CertificateDer::from_pem_slice(pem).unwrap()];
+        let config = ServerConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, PrivateKeyDer::from_pem_slice(pem).unwrap());
+        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let trust = ExternalTrust::insecure().unwrap();
+        let (client, _server) = tokio::join!(
+            trust.connect(client, "example.com"),
+            acceptor.accept(server)
+        );
+        let (_, connection) = client.unwrap().into_inner();
+        let group = connection.negotiated_key_exchange_group().unwrap();
+        (group.name(), connection.handshake_kind().unwrap())
+    }
+
+    #[tokio::test]
+    async fn p384_is_the_last_choice_for_key_exchange() {
+        assert_eq!(
+            negotiate(aws_lc_rs::ALL_KX_GROUPS).await,
+            (NamedGroup::X25519MLKEM768, HandshakeKind::Full)
+        );
+        assert_eq!(
+            negotiate(&[kx_group::X25519]).await,
+            (NamedGroup::X25519, HandshakeKind::Full)
+        );
+        assert_eq!(
+            negotiate(&[kx_group::SECP384R1]).await.0,
+            NamedGroup::secp384r1
+        );
+    }
+}
