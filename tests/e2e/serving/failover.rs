@@ -32,6 +32,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 pub(super) const NO_MOVES: Moves = Moves { vips: 0, dns: 0 };
 /// The frontend ports of the backends that [`with_extra_backends`] adds.
 const EXTRA_PORTS: [u16; 2] = [8081, 8082];
+/// A second routed network, which a node can lose separately from [`SERVER_NETWORK`].
+const OTHER_NETWORK: &str = "10.89.0.0/24";
+const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
 
 pub(super) fn pause(duration: Duration) {
     repeat_for(Instant::now(), duration, || ());
@@ -190,8 +193,6 @@ template: |
 #[test]
 #[ignore = "needs root"]
 fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
-    const OTHER_NETWORK: &str = "10.89.0.0/24";
-    const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
     let (fixture, _servers) =
         ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
     let fleet = fixture.fleet();
@@ -252,6 +253,39 @@ fn only_a_majority_of_comparable_backends_takes_a_node_out_of_service() {
 
 #[test]
 #[ignore = "needs root"]
+fn drained_node_keeps_its_clients_until_a_recovering_node_has_all_backends() {
+    let (fixture, _servers) =
+        ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
+    let fleet = fixture.fleet();
+    fleet.route_to_outside(OTHER_NETWORK);
+    let _other_server = BackendServer::start(fleet.outside(), (OTHER_SERVER, 9100).into(), "other");
+    fixture.apply(&with_extra_backends(&[OTHER_SERVER; 2]));
+    let holder = fixture.holder();
+    let others = fleet.all_except(&[holder]);
+    for number in &others {
+        fleet.break_route(*number, SERVER_NETWORK, RouteLoss::Unreachable);
+        fleet.break_route(*number, OTHER_NETWORK, RouteLoss::Unreachable);
+    }
+    wait_cannot_serve(fleet, &others);
+    node_command(fleet, "drain", holder, &[]).expect_code(0);
+
+    // Two of three backends recover.
+    let recovering = others[0];
+    let restored_at = Instant::now();
+    fleet.restore_route(recovering, OTHER_NETWORK);
+    wait_result(fleet, recovering, EXTRA_PORTS[0], Ok(()));
+    pause(REACTION_TIME);
+    assert_eq!(fleet.holders_of(VIP.into()), [holder]);
+
+    // With the third, the drain does not wait for the stable period.
+    fleet.restore_route(recovering, SERVER_NETWORK);
+    fixture.wait_served_on(VIP, &[recovering]);
+    let delay = restored_at.elapsed();
+    assert!(delay < STABLE_PERIOD, "returned after {delay:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn shared_fault_moves_nothing_with_slow_checks() {
     const INTERVAL: Duration = Duration::from_secs(12);
     let spec = checked_spec("first", "{type: tcp, interval: 12s, rise: 2, fall: 1}");
@@ -285,8 +319,6 @@ fn shared_fault_moves_nothing_with_slow_checks() {
 #[test]
 #[ignore = "needs root"]
 fn node_that_lacks_only_the_busiest_backend_gets_no_clients() {
-    const OTHER_NETWORK: &str = "10.89.0.0/24";
-    const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
     let (fixture, servers) =
         ServingFleet::start(&checked_spec("first", FAST_CHECK), 1, enable_http);
     let fleet = fixture.fleet();
