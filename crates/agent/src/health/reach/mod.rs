@@ -94,18 +94,6 @@ fn serving_peers(view: &View) -> impl Iterator<Item = &Member> {
         .filter(|peer| peer.report.data_plane.health == DataPlaneHealth::Up)
 }
 
-/// Returns [`Circumstances::has_substitute`]. A drained peer that can serve keeps its clients until this node returns, so
-/// it is no evidence that they need this node.
-fn has_substitute(substitutes: &Substitutes, view: &View) -> Option<bool> {
-    match substitutes {
-        Substitutes::Available => Some(true),
-        Substitutes::Unconfirmed(_) => None,
-        Substitutes::Failing(_) | Substitutes::Absent => serving_peers(view)
-            .all(|peer| peer.report.cannot_serve())
-            .then_some(false),
-    }
-}
-
 /// Returns the few peers that are most likely to do better than the node `local`.
 fn peers_to_query<'v>(view: &'v View, local: &NodeId) -> Vec<&'v Member> {
     let holders: BTreeSet<_> = view.floating_ips().map(|(_, node)| node).collect();
@@ -187,8 +175,13 @@ impl ReachMonitor {
         let circumstances = Circumstances {
             is_up_to_date: self.fleet.is_up_to_date(report),
             are_servers_settled: !survey.has_doubtful_server(),
-            has_substitute: has_substitute(&self.fleet.substitutes_for(&report.id), view),
+            has_substitute: match self.fleet.substitutes_for(&report.id) {
+                Substitutes::Available => Some(true),
+                Substitutes::Unconfirmed(_) => None,
+                Substitutes::Failing(_) | Substitutes::Absent => Some(false),
+            },
             has_serving_peer: serving_peers(view).next().is_some(),
+            can_peer_serve: serving_peers(view).any(|peer| !peer.report.cannot_serve()),
             may_still_lack: self.ports.has_withdrawn || self.comparison.has_deficit(),
         };
         let now = Instant::now();
@@ -392,16 +385,6 @@ mod tests {
 
     use super::fixture::{fleet, node, report_of};
     use super::*;
-
-    #[test]
-    fn node_is_not_known_to_be_needed_while_a_drained_peer_serves() {
-        let mut view = fleet(2);
-        assert_eq!(has_substitute(&Substitutes::Absent, &view), None);
-        report_of(&mut view, 2).data_plane.health = DataPlaneHealth::Down;
-        let failing = Substitutes::Failing(String::new());
-        assert_eq!(has_substitute(&failing, &view), Some(false));
-        assert_eq!(has_substitute(&Substitutes::Absent, &fleet(1)), Some(false));
-    }
 
     #[test]
     fn truncated_report_does_not_make_a_peer_look_better() {

@@ -28,6 +28,8 @@ pub(super) struct Circumstances {
     pub(super) has_substitute: Option<bool>,
     /// Whether a live peer reports that its HAProxy is up.
     pub(super) has_serving_peer: bool,
+    /// Whether a live peer can serve, even a drained one. A drained peer keeps its clients until another node can serve.
+    pub(super) can_peer_serve: bool,
     /// Whether the node may still lack a backend or a port, which only its peers could tell.
     pub(super) may_still_lack: bool,
 }
@@ -115,8 +117,11 @@ impl Verdict {
         let is_in_service = match self.reach {
             ServerReach::Adequate | ServerReach::Suspect => true,
             ServerReach::Lacking { .. } => {
+                let may_peer_serve = fleet.can_peer_serve || fleet.has_substitute.is_none();
+                let may_peer_do_better = may_peer_serve && fleet.may_still_lack;
                 let is_needed = *finding == Finding::Working
-                    && !fleet.has_substitute.unwrap_or(fleet.may_still_lack);
+                    && fleet.has_substitute != Some(true)
+                    && !may_peer_do_better;
                 is_needed || has_lasted(self.stable_since, STABLE_PERIOD)
             }
             ServerReach::Pending => {
@@ -149,6 +154,7 @@ mod tests {
         are_servers_settled: true,
         has_substitute: Some(true),
         has_serving_peer: true,
+        can_peer_serve: true,
         may_still_lack: false,
     };
 
@@ -220,6 +226,7 @@ mod tests {
         }
         let alone = Circumstances {
             has_substitute: None,
+            can_peer_serve: false,
             ..NORMAL
         };
         assert_eq!(verdicts(ServerReach::Adequate, alone, "XXXXauw"), "~~~---+");
@@ -232,6 +239,22 @@ mod tests {
             verdicts(ServerReach::Adequate, unconfirmed, "XXXXww"),
             "~~~---"
         );
+    }
+
+    #[test]
+    fn node_does_not_return_early_while_a_drained_peer_may_do_better() {
+        let run = |can_peer_serve, may_still_lack| {
+            let fleet = Circumstances {
+                has_substitute: Some(false),
+                can_peer_serve,
+                may_still_lack,
+                ..NORMAL
+            };
+            verdicts(ServerReach::Adequate, fleet, "XXXXww")
+        };
+        assert_eq!(run(true, true), "~~~---");
+        assert_eq!(run(true, false), "~~~-++");
+        assert_eq!(run(false, true), "~~~-++");
     }
 
     #[test]
