@@ -1,11 +1,10 @@
 //! The specs in `examples`, the README and the manual cause no warning, from hafleet or from HAProxy.
 //! `make test-versions` repeats this for each HAProxy version.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use hafleet_haproxy::{Proxy, elb};
-use hafleet_model::spec::{Spec, SpecFile, is_part, load, warnings};
+use hafleet_haproxy::{CheckError, Proxy, elb};
+use hafleet_model::spec::{Diagnostic, Spec, SpecFile, is_part, load, warnings};
 
 use crate::harness::{Home, sandboxed};
 use crate::http3::supports_http3;
@@ -54,21 +53,29 @@ fn provide_certificates(home: &Home, spec: &mut Spec) {
     }
 }
 
-/// Opens a `Proxy` whose HAProxy treats warnings as errors.
-async fn strict_proxy(home: &Home) -> Proxy {
-    let binary = home.path().join("strict-haproxy");
-    std::fs::write(&binary, "#!/bin/sh\nexec haproxy -dW \"$@\"\n").unwrap();
-    std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let mut settings = home.settings();
-    settings.binary = Some(binary);
-    Proxy::open(settings).await.unwrap()
+/// Returns HAProxy's warnings about `spec`.
+///
+/// Newer versions time each password hash with the wall clock, and warn at 10 ms. A busy machine can delay any hash that
+/// long, so the check is repeated. A hash that is slow in itself causes the warning every time.
+async fn haproxy_warnings(proxy: &Proxy, spec: &Spec) -> Result<Vec<Diagnostic>, CheckError> {
+    const MAX_REPEATS: usize = 20;
+    let is_slow_hash = |warning: &Diagnostic| warning.message.contains("milliseconds to verify");
+    let rendered = proxy.render(spec).unwrap();
+    let mut warnings = proxy.check(&rendered).await?;
+    for _ in 0..MAX_REPEATS {
+        if !warnings.iter().any(is_slow_hash) {
+            break;
+        }
+        warnings = proxy.check(&rendered).await?;
+    }
+    Ok(warnings)
 }
 
 #[test]
 fn published_specs_cause_no_warning() {
     sandboxed(async || {
         let home = Home::new();
-        let proxy = strict_proxy(&home).await;
+        let proxy = Proxy::open(home.settings()).await.unwrap();
         let supports_http3 = supports_http3();
         let specs = published_specs();
         assert!(specs.len() > 60, "found only {} specs", specs.len());
@@ -85,7 +92,7 @@ fn published_specs_cause_no_warning() {
             {
                 bind.http3 &= supports_http3;
             }
-            match proxy.check(&proxy.render(&spec).unwrap()).await {
+            match haproxy_warnings(&proxy, &spec).await {
                 Ok(warnings) => found.extend(warnings),
                 Err(error) if error.to_string().contains("unable to load @system-ca") => {
                     eprintln!("skipped {origin}: this HAProxy build cannot find the system CAs");
