@@ -74,8 +74,7 @@ async fn haproxy_warnings(proxy: &Proxy, spec: &Spec) -> Result<Vec<Diagnostic>,
 #[test]
 fn published_specs_cause_no_warning() {
     sandboxed(async || {
-        let home = Home::new();
-        let proxy = Proxy::open(home.settings()).await.unwrap();
+        let (home, proxy) = Home::with_proxy().await;
         let supports_http3 = supports_http3();
         let specs = published_specs();
         assert!(specs.len() > 60, "found only {} specs", specs.len());
