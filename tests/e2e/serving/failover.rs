@@ -549,6 +549,9 @@ fn vip_of_a_hung_haproxy_moves_once_to_the_first_standby() {
 
 /// Starts node `number`, whose reloads then stall, as on a machine that is slow after its boot.
 fn boot_slowly(fleet: &Fleet, number: usize) {
+    // Peers relay the last heartbeat of the previous agent for a moment, which makes its report look current.
+    const BOOT_TIME: Duration = Duration::from_secs(5);
+    pause(BOOT_TIME);
     let script = "#!/bin/sh\ncase \"$*\" in *' -x '*) sleep 60 ;; esac\nexec haproxy \"$@\"\n";
     let slow_haproxy = fleet.scratch().file("haproxy", script);
     fs::set_permissions(&slow_haproxy, fs::Permissions::from_mode(0o755)).unwrap();
