@@ -74,16 +74,29 @@ build-tests: test-deps build-without-ec2 ## build the tests and the binaries tha
 	$(CARGO) build $(TESTED) --all-targets
 
 .PHONY: test-more
-test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fuzz, simulate, simulate-mutations and test-long (1 to 2 hours)
+test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fuzz, simulate, simulate-mutations and test-long (about 3 hours)
 
 .PHONY: test-long
-test-long: test-deps build $(TOOLS)/roots/maintenance/.complete ## run the fault, attack and alert tests with realistic durations, and the simulated months and years (55 minutes)
+test-long: test-long-faults test-long-acme test-long-scale test-rollouts ## run test-long-faults, test-long-acme, test-long-scale and test-rollouts (about 2 hours)
+
+.PHONY: test-long-faults
+test-long-faults: test-deps build $(TOOLS)/roots/maintenance/.complete ## run the fault, attack and alert tests with realistic durations
 	@scripts/install-missing $(EXAMPLE_PROGRAMS)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
+	@$(RECORD_PASS)
+
+# Each of the 120 restarts verifies a store of 100 MB, which takes an unoptimised redb up to a minute.
+.PHONY: test-long-acme
+test-long-acme: test-deps ## manage 300 certificates for 120 simulated days
+	$(MAKE) build CARGO="$(CARGO) --config profile.dev.package.redb.opt-level=2"
+	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) $(CARGO) nextest run --profile long-acme --run-ignored all -p hafleet-tests --test e2e
+	@$(RECORD_PASS)
+
+.PHONY: test-long-scale
+test-long-scale: test-deps ## run the long form of the import tests, and fleets of up to 200 nodes in one process
 	HAFLEET_LONG=1 $(CARGO) nextest run --profile long -p hafleet-haproxy --test it
 	$(CARGO) nextest run --profile long --cargo-profile fast --run-ignored all -p hafleet-in-process-cluster
-	$(MAKE) test-rollouts
 	@$(RECORD_PASS)
 
 $(TOOLS)/roots/maintenance/.complete: scripts/install-maintenance-root
@@ -94,6 +107,7 @@ $(TOOLS)/roots/maintenance/.complete: scripts/install-maintenance-root
 test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=… includes an agent from that Git revision
 	$(if $(FROM),HAFLEET_PREVIOUS=$$(scripts/build-revision $(FROM))) HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) \
 	  $(CARGO) nextest run --profile rollouts --run-ignored all -p hafleet-tests --test e2e
+	@$(RECORD_PASS)
 
 .PHONY: test-kubernetes
 test-kubernetes: test-deps build $(KUBERNETES) ## test Kubernetes discovery and sign-in against a real control plane; needs root (installs Kubernetes with micromamba)
