@@ -87,6 +87,7 @@ mod queries;
 mod queries_standalone;
 mod quorum_loss;
 mod rejected_specs;
+mod release_gate;
 mod released;
 mod revocation;
 mod rollout_faults;
