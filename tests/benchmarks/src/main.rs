@@ -172,7 +172,7 @@ impl Group {
             .concat(),
             Self::Node => node::measure(scale(arguments.reloads), &arguments.part),
             Self::Discovery => discovery::measure(scale, &arguments.part),
-            Self::Dns => dns::measure(scale),
+            Self::Dns => dns::measure(scale, &arguments.part),
             Self::Cluster => cluster::measure(scale, &arguments.part),
             Self::Change => change::measure(scale, &arguments.part),
             Self::Metrics => metrics::measure(scale),

@@ -8,17 +8,16 @@ mod idle;
 pub(crate) mod node_loss;
 mod plan;
 
-use crate::measurement::Measurement;
+use crate::measurement::{Measurement, Part, measure_parts};
 
-/// In a quick run, `scale` reduces each benchmark's number of rounds or seconds.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
-    let (small_fleet_nodes, default_fleet_nodes) = (2, 3);
-    [
-        plan::measure(scale(200)),
-        node_loss::haproxy_loss(scale(12)),
-        node_loss::quorum_loss(small_fleet_nodes, scale(3)),
-        node_loss::quorum_loss(default_fleet_nodes, scale(3)),
-        idle::measure(scale(120)),
-    ]
-    .concat()
+/// Runs the benchmarks whose names contain `filter`. In a quick run, `scale` reduces the number of rounds or seconds.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
+    let parts: [Part<'_>; 5] = [
+        ("plan", &|| plan::measure(scale(200))),
+        ("haproxy", &|| node_loss::haproxy_loss(scale(12))),
+        ("quorum of 2 nodes", &|| node_loss::quorum_loss(2, scale(3))),
+        ("quorum of 3 nodes", &|| node_loss::quorum_loss(3, scale(3))),
+        ("idle", &|| idle::measure(scale(120))),
+    ];
+    measure_parts(&parts, filter)
 }
